@@ -9,8 +9,6 @@ from dataclasses import dataclass
 
 SNAPSHOT_VALUES_MAX = 1 << 22
 """A model with more values is encoded straight from its live weights if possible, because a copy is too costly."""
-RESUMED_COPY_VALUES_MAX = 1 << 24
-"""A restarted node keeps a copy of its checkpoint's weights only up to this size, to save memory."""
 FINE_PARTITIONS_VALUES_MIN = 1 << 24
 """From recipe 2, a model this large has more partitions, because its sums take far longer to send than its records."""
 PAUSED_COPY_VALUES_MAX = 1 << 25
@@ -22,8 +20,6 @@ ROTATING_OWNERS_VALUES_MAX = 1 << 26
 
 LARGE_STATE_BYTES = 64 << 20
 """A state this large takes long to write, so most merges write only their updates."""
-INLINE_CONTRIBUTION_BYTES_MAX = 16 << 20
-"""A larger contribution is saved in parts, because encoding it as one value would stall the event loop."""
 WRITE_AHEAD_BYTES_MIN = 1 << 20
 """Updates of this size are written while they are applied. Smaller ones are faster to write together on acceptance."""
 SEEDED_BYTES_MIN = 1 << 20
@@ -66,7 +62,6 @@ class SizePolicy:
     values: int
     scale: Scale
     contributes_snapshots: bool
-    copies_resumed_weights: bool
     has_fine_partitions: bool
     copies_while_training: bool
     spills_buffers: bool
@@ -79,7 +74,6 @@ class SizePolicy:
             values=values,
             scale=scale,
             contributes_snapshots=values <= SNAPSHOT_VALUES_MAX,
-            copies_resumed_weights=values <= RESUMED_COPY_VALUES_MAX,
             has_fine_partitions=values >= FINE_PARTITIONS_VALUES_MIN,
             copies_while_training=values > PAUSED_COPY_VALUES_MAX,
             spills_buffers=values > IN_MEMORY_VALUES_MAX,

@@ -97,6 +97,9 @@ class ContributionHost(Protocol):
         Returns None if there is nothing to contribute. Raises GossamerError or OSError if storing fails.
         """
 
+    def expect_closing(self, parent: bytes) -> None:
+        """Note that no merge may follow the round after ``parent``, so that it needs the latest progress."""
+
     async def set_aside(self) -> list[BlobRef] | None:
         """Encode the progress so far as inputs to whichever merge they are ready for. Otherwise like ``contribute``."""
 

@@ -40,6 +40,8 @@ class ObservedContribution:
 
     contribution: Contribution
     values: Values
+    origins: Values
+    """The global weights that its pseudo-gradients are measured from."""
 
 
 class ContributionLog:

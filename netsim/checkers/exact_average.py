@@ -3,10 +3,9 @@
 from __future__ import annotations
 
 from collections import OrderedDict
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 
 import numpy as np
-from torch import Tensor
 
 from gossamer.common.buffers import Data
 from gossamer.gossip.merge.messages import Contribution, MergeRecord, SignedContribution
@@ -29,10 +28,14 @@ from gossamer.netsim.checkers.contributions import (
 from gossamer.netsim.world.trainer import trainer_of
 from gossamer.node.rules.recipe import Recipe
 from gossamer.node.weights.merging.host import Adoption
+from gossamer.node.weights.merging.values import PendingContribution
 from gossamer.node.weights.mode import WeightsNode
 from gossamer.training.outer.partitions import Partitions
 from gossamer.training.outer.state import ModelOuterState, OuterStage, outer_optimizer_of
 from gossamer.training.outer.swarm_scaling import scales_with_swarm
+
+SOURCES_PER_ROUND = 4
+"""A member may encode a partition for a handover, for the round, and again after each start."""
 
 
 class ExactAverage(BaseChecker):
@@ -52,6 +55,8 @@ class ExactAverage(BaseChecker):
         self._updates = outer_optimizer_of(world.spec.outer)
         self._states: OrderedDict[bytes, list[tuple[Values, Values] | None]] = OrderedDict()
         """For each record, the global weights and momentum of each partition, or None if they are unknown."""
+        self._sources: dict[int, dict[tuple[int, BlobRef], tuple[Values, Values]]] = {}
+        """For each machine, the live and the global weights behind its latest inputs, which outlast a process."""
         self._recipe = Recipe.of(world.spec)
         self._initial: Values | None = None
         self._stages: dict[bytes, OuterStage] = {}
@@ -73,49 +78,45 @@ class ExactAverage(BaseChecker):
 
     def _observe_contributions(self, machine: MachineView, node: WeightsNode, partitions: Partitions) -> None:
         host, trainer = node.mode.merge_host, trainer_of(node)
-        last_read, sent = np.zeros((2, trainer.layout.total), np.float32)
-        unread: set[int] = set()
-        """Without a snapshot, each partition is read when it is first offered."""
-        spent: set[int] = set()
-        """The partitions whose inputs that were set aside have been merged. Each round reads them anew."""
+        sources = self._sources.setdefault(machine.number, {})
 
-        def read(*_: object, **__: object) -> None:
-            weights = trainer.observe()
-            assert weights is not None
-            last_read[:] = weights.numpy()
+        def encode(
+            base: ModelOuterState | None, pending: PendingContribution, moved: Sequence[int]
+        ) -> Callable[[list[Data]], None] | None:
+            new = [partition for partition in moved if partition not in pending.sent]
+            weights = trainer.observe() if pending.values is None else pending.values
+            if not new or weights is None:
+                return None
+            state = host.live.base.state
 
-        def began(snapshot: Tensor | None) -> None:
-            sent[:] = last_read
-            unread.clear()
-            unread.update(range(len(partitions)) if snapshot is None else ())
+            def encoded(inputs: list[Data]) -> None:
+                for partition, data in zip(moved, inputs, strict=True):
+                    if partition in new:
+                        own = partitions.cut(weights, partition)
+                        origin = own if state is None else state.partition(partition).global_weights
+                        key = partition, self.ref_of(bytes(data))
+                        sources.pop(key, None)
+                        sources[key] = own.numpy().copy(), origin.numpy().copy()
+                while len(sources) > ROUNDS_TRACKED * SOURCES_PER_ROUND * len(partitions):
+                    del sources[next(iter(sources))]
+
+            return encoded
 
         def contributed(
             contribution: Contribution | None, parent: bytes, moved: Sequence[int], precision: Precision
         ) -> None:
-            if contribution is not None:
-                for at in map(partitions.slice_of, unread.intersection(moved)):
-                    sent[at] = last_read[at]
-                unread.difference_update(moved)
-                self._check_contribution(
-                    machine, partitions, parent, ObservedContribution(contribution, sent.copy())
-                )
+            if contribution is None:
+                return
+            values, origins = np.zeros((2, trainer.layout.total), np.float32)
+            for partition, ref in zip(moved, contribution.inputs, strict=True):
+                at = partitions.slice_of(partition)
+                # An input that no process has encoded keeps its zeros, and so fails the comparison.
+                values[at], origins[at] = sources.get((partition, ref), (0.0, 0.0))
+            self._check_contribution(
+                machine, partitions, parent, ObservedContribution(contribution, values, origins)
+            )
 
-        def set_aside(inputs: list[BlobRef] | None) -> None:
-            if inputs is not None:
-                sent[:] = last_read
-                unread.clear()
-                spent.clear()
-
-        self.hook(host.contributions.set_aside).after(set_aside)
-
-        def adopted(_: None, adoption: Adoption) -> None:
-            if adoption.contributed:
-                spent.update(adoption.record.moved)
-            unread.update(spent)
-
-        self.hook(host.adopted).after(adopted)
-        self.hook(trainer.use_weights).after(read)
-        self.hook(host.contributions.snapshot).after(began)
+        self.hook(host.values.encode).before(encode)
         self.hook(host.contributions.contribute).after(contributed)
 
     def _check_initial_weights(

@@ -111,42 +111,20 @@ class ExactUpdates(BaseChecker):
         def codec_of(partition: int, *sizes: int) -> BlockCodec:
             return codec_for(codec, partitions.size(partition), sizes)
 
-        set_aside_from: dict[tuple[int, BlobRef], Values] = {}
-        """The global weights from which each input that was last set aside was measured."""
-
-        def set_aside(inputs: list[BlobRef] | None) -> None:
-            if inputs is not None and host.state is not None:
-                parts = split_partitions(partitions, host.state.global_weights.numpy())
-                set_aside_from.clear()
-                set_aside_from.update(zip(enumerate(inputs), parts, strict=True))
-
-        def drop_set_aside() -> None:
-            """Without a further step, the next contribution may have the same bytes, but newer global weights."""
-            if not host.progress.pending:
-                set_aside_from.clear()
-
-        self.hook(host.contributions.set_aside).after(set_aside)
-        self.hook(host.contributions.drop_set_aside).before(drop_set_aside)
-
         def contribute(
             parent: bytes, moved: Sequence[int], precision: Precision
         ) -> Callable[[Contribution | None], None] | None:
-            state = host.state
-            if sends_full_weights(spec, parent) or state is None:
+            if sends_full_weights(spec, parent):
                 return None
-            global_weights = split_partitions(partitions, state.global_weights.numpy())
 
             def contributed(contribution: Contribution | None) -> None:
                 observed = contribution and self._contributions.find(parent, contribution)
                 if not observed:
                     return
-                values = split_partitions(partitions, observed.values)
+                differences = split_partitions(partitions, observed.origins - observed.values)
                 encoded = [
                     codec_of(partition, self.world.scale.down(ref.size)).encode(
-                        torch.from_numpy(
-                            set_aside_from.get((partition, ref), global_weights[partition])
-                            - values[partition]
-                        )
+                        torch.from_numpy(differences[partition])
                     )
                     for partition, ref in zip(moved, observed.contribution.inputs, strict=True)
                 ]

@@ -20,6 +20,7 @@ from gossamer.gossip.disk import Disk
 from gossamer.gossip.merge.history.chain import MergeChain
 from gossamer.gossip.merge.messages import MergeRecord
 from gossamer.gossip.merge.rounds.adopter import UPDATES_RETAINED_MAX
+from gossamer.gossip.merge.rules.record import genesis_hash
 from gossamer.gossip.messages import BlobRef
 from gossamer.node.curve.storage import best_of, read_best, read_curve
 from gossamer.node.model.one_byte_result import flat_adapters, stored_coordinates
@@ -28,13 +29,14 @@ from gossamer.node.model.weights import Provenance, WeightsKind
 from gossamer.node.rules.recipe import Recipe
 from gossamer.node.runs.stored_run import StoredRun
 from gossamer.node.state.checkpoints import Checkpoint, Checkpoints
+from gossamer.node.state.earlier_account import account_of
 from gossamer.training.layout import ParameterLayout
 from gossamer.training.outer.mixing import RejectedValues
 from gossamer.training.outer.model_hash import model_hash
 from gossamer.training.outer.partitions import Partitions
 from gossamer.training.outer.state import OuterState, decode_state, merge_partitions
 from gossamer.training.serialization import read_safetensors
-from gossamer.training.spec.run_spec import RunSpec
+from gossamer.training.spec.run_spec import RunSpec, run_id
 
 T = TypeVar("T")
 
@@ -102,11 +104,13 @@ async def _merged_weights(
         tensors, progress = read_safetensors(checkpoint.state)
         if report is not None and model_hash(run.spec, tensors["weights"]).hex() == report.weights_hash:
             return tensors["weights"], replace(provenance, merge=report)
+        genesis = genesis_hash(run_id(run.spec))
+        settled = (await account_of(run.disk, checkpoint, run.state, genesis=genesis, shards=1)).settled
         behind = far_behind(
             run.spec,
             step=int(progress["step"]),
             tokens=int(progress["tokens"]),
-            tokens_merged=run.state.tokens_at_last_merge,
+            tokens_merged=min(settled) if settled else int(progress["tokens"]),
             point=head.record.point if head else 0,
         )
         provenance = replace(provenance, behind=behind)

@@ -1,15 +1,15 @@
 """Trainer checkpoints on disk. The newest two generations are kept.
 
-A generation is one file, ``checkpoints/<serial>-<step>-<BLAKE3 hex>-<merge>.safetensors``, so there is no
-manifest that could get out of sync. The serial number orders the generations; the step cannot, because a
-merge changes the weights between two steps. A new generation is written atomically and is durable before the
-oldest is deleted.
+A generation is one file, ``checkpoints/<serial>-<step>-<BLAKE3 hex>-<merge>.safetensors``, and the account
+with the same serial number, which is written first. The serial number orders the generations; the step cannot, because
+a merge changes the weights between two steps. A new generation is written atomically and is durable before the oldest
+is deleted.
 """
 
 from __future__ import annotations
 
 import re
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 
 import structlog
@@ -18,6 +18,7 @@ from blake3 import blake3
 
 from gossamer.common.buffers import Data
 from gossamer.gossip.disk import Disk
+from gossamer.node.state.account import Account, Run, delete_other_accounts, read_account, write_account
 
 FOLDER = "checkpoints"
 GENERATIONS = 2
@@ -39,6 +40,8 @@ class Checkpoint:
     is_newest: bool
     based_on: bytes | None
     """The merge that the weights are based on; None if an older release wrote the checkpoint."""
+    account: Account | None = None
+    """None if it is damaged, in one-byte mode, or if an older release wrote the checkpoint."""
 
 
 async def _run_inline(work: Callable[[], Data]) -> Data:
@@ -57,16 +60,17 @@ class Checkpoints:
         self,
         step: int,
         state: bytes | Iterable[Data],
-        based_on: bytes = b"",
-        run: Callable[[Callable[[], Data]], Awaitable[Data]] = _run_inline,
+        account: Account | None = None,
+        run: Run = _run_inline,
     ) -> str:
         """Durably write ``state`` as the newest generation and return its hash.
 
-        ``based_on`` is the merge that the weights are based on. ``run`` executes the reading and hashing of
-        each part, one at a time. Raises OSError, in which case the older generations are intact.
+        ``run`` executes the reading and hashing of each part, one at a time. Raises OSError, in which case the older
+        generations are intact.
         """
         newest = next(iter(await self._generations()), None)
         serial = 1 + (_parse(newest)[0] if newest is not None else 0)
+        based_on = b"" if account is None else account.base
         parts, hasher = iter([state] if isinstance(state, bytes) else state), blake3()
 
         sizes: list[int] = []
@@ -79,10 +83,15 @@ class Checkpoints:
         def name() -> str:
             return f"{serial:012d}-{step}-{hasher.hexdigest()}{'-' if based_on else ''}{based_on.hex()}.safetensors"
 
+        if account is not None:
+            await write_account(self._disk, serial, account, run)
         await self._disk.write_parts(FOLDER, lambda: run(next_part), name)
         self.step, self.size = step, sum(sizes)
-        for old in (await self._generations())[GENERATIONS:]:
+        generations = await self._generations()
+        for old in generations[GENERATIONS:]:
             await self._disk.delete(old)
+        if account is not None:
+            await delete_other_accounts(self._disk, [_parse(path)[0] for path in generations[:GENERATIONS]])
         return hasher.hexdigest()
 
     async def load(self, *, below: int | None = None) -> Checkpoint | None:
@@ -99,9 +108,13 @@ class Checkpoints:
                 continue
             if await _hash_of(state) == named_hash:
                 self.step = step
-                return Checkpoint(
-                    step, state, serial, is_newest=path == generations[0], based_on=_merge_in(path)
-                )
+                based_on = _merge_in(path)
+                account = await read_account(self._disk, serial) if based_on else None
+                if account is not None and account.base != based_on:
+                    account = (
+                        None  # It is left over from a failed checkpoint, and an older release wrote this one.
+                    )
+                return Checkpoint(step, state, serial, path == generations[0], based_on, account)
             log.warning("checkpoint damaged, trying the previous one", path=path)
         return None
 

@@ -23,19 +23,16 @@ PATH = "node.json"
 
 class NodeState(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     incarnation: int = 0
-    tokens_at_last_merge: int = msgspec.field(name="tokens_at_anchor", default=0)
-    """This node's token count at the last adopted merge. Its weight in the next merge counts from here."""
+    tokens_at_last_merge: int | UnsetType = msgspec.field(name="tokens_at_anchor", default=UNSET)
+    """The settled tokens at ``last_merge``, in a home whose checkpoints have no accounts."""
     last_merge: MergeReport | None = None
-    """The merge that the newest checkpoint is based on; None before the first merge."""
+    """The report of the last merge that a checkpoint was based on; None before the first merge."""
     tokens_merged: int = 0
     """Tokens of all members in the merges that this node has adopted."""
     loss_at_start: float | None = None
     """Held-out loss of the weights that the run began with, if it was measured."""
     tokens_by_shard: tuple[int, ...] | UnsetType = UNSET
     """``tokens_at_last_merge`` for each shard of the model, if they differ. That field then has the smallest."""
-
-    def settled_tokens(self, shards: int) -> tuple[int, ...]:
-        return self.tokens_by_shard or (self.tokens_at_last_merge,) * shards
 
 
 STATE_FILE = StoredFile(PATH, NodeState, HASHED_JSON)

@@ -79,6 +79,10 @@ class TrainerHandle(abc.ABC):
         cost_s = self.costs.copy_s if cost_s is None else cost_s
         return await self._compute.run(work, worker="side", cost_s=cost_s)
 
+    def exclusively(self) -> contextlib.AbstractContextManager[object]:
+        """Keep other threads from reading or changing the weights, and a paused trainer from taking a step."""
+        return self._lock
+
     # --- attaching ----------------------------------------------------------------------------------------------------
 
     def attach(self, link: Link, keeps_its_weights: bool = False) -> None:

@@ -7,6 +7,7 @@ import math
 from collections.abc import Awaitable, Callable
 from dataclasses import replace
 from functools import partial
+from typing import Protocol
 
 import structlog
 import trio
@@ -16,9 +17,10 @@ from gossamer.common.size_policy import LARGE_STATE_BYTES
 from gossamer.node.estimates.write_budget import CHECKPOINT_S_MIN, WriteBudget
 from gossamer.node.estimates.write_sizes import checkpoint_writes
 from gossamer.node.home.folder import runtime_fix_for
+from gossamer.node.state.account import Account
 from gossamer.node.state.checkpoints import Checkpoint, Checkpoints
 from gossamer.node.trainer.handle import TrainerHandle
-from gossamer.training.inner.learner import WeightsUnavailable
+from gossamer.training.inner.learner import Snapshot, WeightsUnavailable
 from gossamer.training.inner.trainer import CheckpointError
 from gossamer.training.outer.state import state_bytes
 
@@ -32,9 +34,20 @@ BYTES_PER_VALUE = 16
 log = structlog.get_logger()
 
 
+class Accounts(Protocol):
+    @property
+    def head(self) -> bytes:
+        """The hash of the last adopted merge."""
+
+    def account(self) -> Account:
+        """Return the account of a checkpoint that is taken now. It is called on the training worker."""
+
+    async def keep_base(self, account: Account) -> None:
+        """Keep the merge that the account is based on, for as long as a start would need it."""
+
+
 class Checkpointer:
-    """``based_on()`` runs on the training worker and returns the merge that the live weights are based on
-    (during a rebase, the older one). ``on_saved`` receives that merge once the checkpoint is durable.
+    """``on_saved`` receives the merge that a checkpoint is based on, once the checkpoint is durable.
     ``free_space()`` deletes something unneeded from a full disk and returns whether it found anything.
     """
 
@@ -44,14 +57,14 @@ class Checkpointer:
         *,
         trainer: TrainerHandle,
         budget: WriteBudget,
-        based_on: Callable[[], bytes],
+        accounts: Accounts,
         on_saved: Callable[[bytes], Awaitable[None]],
         free_space: Callable[[], Awaitable[bool]],
     ) -> None:
         self._checkpoints = checkpoints
         self._trainer = trainer
         self._budget = budget
-        self._based_on = based_on
+        self._accounts = accounts
         self._on_saved = on_saved
         self._free_space = free_space
         self._taking = trio.Lock()
@@ -157,11 +170,15 @@ class Checkpointer:
         A paused node keeps the checkpoint of its last step. After a restart, it adopts the last merge again.
         """
         if self._trainer.is_released:
-            return self._based_on()
-        based_on, (step, state) = await self._trainer.between_steps(
-            lambda: (self._based_on(), self._trainer.checkpoint())
-        )
+            return self._accounts.head
+        account, step, state = await self._trainer.between_steps(self._capture)
         # The wait for the running step does not count toward the cost of the checkpoint.
         self._begun_s = trio.current_time()
-        await self._checkpoints.save(step, state, based_on, partial(self._trainer.in_background, cost_s=0.0))
-        return based_on
+        await self._accounts.keep_base(account)
+        await self._checkpoints.save(step, state, account, partial(self._trainer.in_background, cost_s=0.0))
+        return account.base
+
+    def _capture(self) -> tuple[Account, int, Snapshot]:
+        # A contribution that is being encoded must be either in the account or from later weights.
+        with self._trainer.exclusively():
+            return self._accounts.account(), *self._trainer.checkpoint()

@@ -152,10 +152,13 @@ class BuiltinDriver:
 
     def _awaits_weights(self) -> bool:
         merger, host = self._mode.merger, self._mode.merge_host
-        has_old_checkpoint = merger.head_record is not None and host.progress.based_on != merger.head
+        is_starting = host.progress.based_on != merger.head or host.progress.needs_slots
         is_recovering = host.held.is_recovering and not (self._mode.merges.problem or merger.problem)
         return merger.is_catching_up or (
-            has_old_checkpoint and is_recovering and merger.step.adopted == merger.head
+            merger.head_record is not None
+            and is_starting
+            and is_recovering
+            and merger.step.adopted == merger.head
         )
 
     async def _wait_for_weights(self) -> None:

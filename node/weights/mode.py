@@ -40,6 +40,9 @@ from gossamer.node.node import Node
 from gossamer.node.peers.heartbeat_fields import Signals
 from gossamer.node.progress.data_sharing import DataSharing
 from gossamer.node.rules.recipe import Recipe
+from gossamer.node.state.account import Account
+from gossamer.node.state.checkpoints import Checkpoint
+from gossamer.node.state.earlier_account import account_of
 from gossamer.node.state.persistent_state import NodeState, NodeStateStore
 from gossamer.node.status import (
     FinishVotes,
@@ -169,7 +172,7 @@ class WeightsMode:
             node.checkpoints,
             trainer=trainer,
             budget=node.write_budget,
-            based_on=self.merge_host.live.checkpoint_base,
+            accounts=self.merge_host,
             on_saved=self._checkpoint_saved,
             free_space=self._free_space,
         )
@@ -186,7 +189,7 @@ class WeightsMode:
                 self.sharing.on_heartbeat(member.peer, member.heartbeat)
 
     async def _checkpoint_saved(self, based_on: bytes) -> None:
-        await self.merge_host.live.resumption.save(self.node.runtime.disk, based_on)
+        await self.merge_host.checkpoint_saved()
         await self.merges.remember(based_on)
 
     async def _free_space(self) -> bool:
@@ -195,6 +198,12 @@ class WeightsMode:
     def _build_merges(self, state: NodeState) -> None:
         values = MergeValues(
             self.trainer, self.recipe, store=self.node.store, reputation=self._contact.reputation
+        )
+        chain = MergeChain(
+            self.node.runtime.disk,
+            run=self._contact.swarm.run,
+            limits=self._contact.swarm.limits,
+            rotation=values.shape.rotation,
         )
         self.merge_host = NodeMergeHost(
             self._contact.swarm,
@@ -205,21 +214,15 @@ class WeightsMode:
             values=values,
             cancel_mixes=self.exchanges.cancel_mixes,
             is_far_ahead=self.is_far_ahead,
-            settled_tokens=state.settled_tokens(values.shape.rotation),
+            find=chain.get,
         )
         self.shape = values.shape
         self.swarm_gain = SwarmGain(values.shape.rotation)
         self.pace = self._build_pace(values.shape)
         self.closing = ClosingMerges(self.node, self.pace, self.merge_host)
         node, host = self.node, self.merge_host
-        chain = MergeChain(
-            node.runtime.disk,
-            run=self._contact.swarm.run,
-            limits=self._contact.swarm.limits,
-            rotation=values.shape.rotation,
-        )
         rivals = Rivals(self._contact.swarm, chain, values.shape)
-        memory = NodeStateStore(node.runtime.disk, state, self._contact.registers)
+        self._memory = memory = NodeStateStore(node.runtime.disk, state, self._contact.registers)
         self.volunteering = Volunteering(node, chain, rivals, self.schedule)
         self.standby = StandbyMembers(node, chain, rivals, self.schedule, host.progress, self.volunteering)
         self.branches = NodeBranchHost(
@@ -400,10 +403,7 @@ class WeightsMode:
         if await self.checkpointer.resume():
             self.schedule.resume(self.trainer.step)
             log.info("resumed", step=self.trainer.step, brief=True)
-        self.merges.resume(self.checkpointer.resumed)
-        await self.merge_host.live.resumption.restore(
-            self.node.runtime.disk, self.merge_host.progress.based_on
-        )
+        await self._resume_account()
         await self.branches.restore()
         if self.merger.head_record is not None:
             self.schedule.merge_committed(self.merger.head_record.record.point)
@@ -413,6 +413,22 @@ class WeightsMode:
         await self.driver.restore()
         await self.standby.restore()
         await self.volunteering.restore()
+
+    async def _resume_account(self) -> None:
+        host, resumed = self.merge_host, self.checkpointer.resumed
+        account = Account(host.genesis) if resumed is None else await self.account_of(resumed)
+        may_have_contributed = self.node.options.trains and self.merger.member.may_have_contributed
+        host.live.resume(account, open_round=self.merger.head if may_have_contributed else None)
+        await host.live.fill_slots()
+
+    async def account_of(self, checkpoint: Checkpoint) -> Account:
+        return await account_of(
+            self.node.runtime.disk,
+            checkpoint,
+            self._memory.state,
+            genesis=self.merge_host.genesis,
+            shards=self.shape.rotation,
+        )
 
     def start(self, nursery: trio.Nursery) -> None:
         self._tasks = nursery
@@ -435,11 +451,7 @@ class WeightsMode:
         return self.driver.programs
 
     async def wait_settled(self) -> None:
-        """Wait until no merge is in progress.
-
-        A node that restarts during a merge forgets its contribution. It then has to replace its weights with
-        the average instead of rebasing them.
-        """
+        """Wait until no merge is in progress, so that the others need not repeat one."""
         await self.merges.wait_settled()
 
     async def withdraw(self) -> None:

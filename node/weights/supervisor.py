@@ -32,14 +32,11 @@ async def _load(mode: WeightsMode, launcher: Launcher) -> Attach:
 
 
 async def _attach(mode: WeightsMode, launcher: Launcher, link: Link, resumed: Checkpoint | None) -> None:
-    """Give the trainer the weights that the node holds, or else those of the last merge if they are newer."""
+    """Give the trainer the weights that the node holds, or else move those of its checkpoint to the last merge."""
     trainer, host = mode.trainer, mode.merge_host
     await trainer.between_steps(partial(trainer.attach, link))
-    if resumed is None:
-        await host.live.replace_lost_weights(None, 0, launcher.begin_afresh)
-    else:
-        keep_checkpoint = partial(trainer.between_steps, trainer.keep_trainers_weights)
-        await host.live.replace_lost_weights(resumed.based_on or b"", resumed.step, keep_checkpoint)
+    account = None if resumed is None else await mode.account_of(resumed)
+    await host.live.replace_lost_weights(account, launcher.begin_afresh)
     await trainer.between_steps(mode.exchanges.cancel_mixes)
 
 

@@ -1,7 +1,7 @@
 """A checked swarm whose steps leave marks in every partition, so that tests can count them in the weights."""
 
 import random
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 
 import trio
 
@@ -39,10 +39,6 @@ class MarkedSwarm:
         await merges.wait_reported(merges.last.height + count)
 
 
-def as_large_model(trained, scale):
-    return replace(without_snapshots(trained, scale), copies_resumed_weights=False)
-
-
 def simulate_marked(
     script,
     keys="",
@@ -77,7 +73,7 @@ def simulate_marked(
                 machine = world.add_machine(costs=Costs(step_s=seconds))
                 if is_large:
                     machine.runs_ahead = True
-                    machine.size_policy = as_large_model
+                    machine.size_policy = without_snapshots
             await world.start_all()
             prepare(world)
             await world.machines[0].node.mode.merges.wait_reported(1)

@@ -48,12 +48,10 @@ from gossamer.node.state.checkpoints import Checkpoints
 from gossamer.node.weights.branches.host import NodeBranchHost
 from gossamer.node.weights.merging import adoption
 from gossamer.node.weights.merging import values as merge_values
-from gossamer.node.weights.merging.adoption import AdoptionPlan
 from gossamer.node.weights.merging.contributions import Contributions
 from gossamer.node.weights.merging.host import Adoption, NodeMergeHost
-from gossamer.node.weights.merging.live_weights import LiveWeights
-from gossamer.node.weights.merging.progress import UnmergedProgress
 from gossamer.node.weights.merging.sums import PartitionSums
+from gossamer.node.weights.merging.values import MergeValues
 from gossamer.p2p.flow import FlowStream
 from gossamer.p2p.transport import PeerId
 from gossamer.training.codecs import plain
@@ -274,20 +272,8 @@ def acceptance_forgotten() -> contextlib.AbstractContextManager[object]:
 
 def contribution_subtracted_twice() -> contextlib.AbstractContextManager[object]:
     """A merge subtracts a node's own contribution from its live weights twice."""
-    original = LiveWeights.rebase
-
-    def rebase(host: LiveWeights, plan: AdoptionPlan, merge: bytes | None) -> None:
-        doubled = plan.base and (lambda *at: 2 * materialize(plan.base(*at)))
-        original(host, AdoptionPlan(plan.state, plan.moved, doubled), None)
-
-    return patch.object(LiveWeights, "rebase", rebase)
-
-
-def dead_trainers_contribution_subtracted() -> contextlib.AbstractContextManager[object]:
-    """A merge subtracts a contribution from the weights of a new trainer, which never contained it."""
-    return patch.multiple(
-        UnmergedProgress, if_live=lambda _, pending: pending, predates_reset=lambda *_, **__: False
-    )
+    original = MergeValues.merged_part
+    return patch.object(MergeValues, "merged_part", lambda *args: 2 * materialize(original(*args)))
 
 
 def live_weights_left_behind() -> contextlib.AbstractContextManager[object]:
@@ -305,7 +291,7 @@ def progress_dropped() -> contextlib.AbstractContextManager[object]:
     original = NodeMergeHost.adopted
 
     def adopted(host: NodeMergeHost, adoption: Adoption) -> None:
-        host.progress.merged_before_restart(adoption.record.moved, host._trainer.tokens)
+        host.progress.resume(None, None)
         original(host, adoption)
 
     return patch.object(NodeMergeHost, "adopted", adopted)

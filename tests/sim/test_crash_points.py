@@ -96,27 +96,13 @@ def test_node_recovers_from_trainer_death_at_sampled_operations(spec) -> None:
     assert problems_after_trainer_deaths(every=31, spec=spec) == {}
 
 
-WRONG_BASE = pytest.mark.xfail(
-    strict=False, reason="with this run id, the checker does not recognize the base of the node's next rebase"
-)
-
-
-@pytest.mark.parametrize("seed", [1, pytest.param(0, marks=WRONG_BASE)])
+@pytest.mark.parametrize("seed", [0, 1])
 def test_trainer_can_die_while_the_node_resumes(seed) -> None:
     spec = replace(SPEC, seed=seed)
     cut = power_cut_at(count_operations(1, 1, spec) * 2 // 3, "after")
     for operation in range(14, 19):
         death = TrainerDeath(operation, RESTARTS_S[0])
         assert run_with_deaths(cut, trainer_death=death, spec=spec).problems == []
-
-
-def test_subtracting_a_dead_trainers_contribution_is_detected() -> None:
-    """Only a few operations lie between a contribution and its adoption, so none may be skipped."""
-    operations = list(range(RECOVERY_OPERATIONS, count_operations(1, 1)))
-    operations.sort(key=lambda operation: operation % 8)  # Coarse passes reach one of them sooner.
-    deaths = (TrainerDeath(operation, RESTARTS_S[0]) for operation in operations)
-    with planted.dead_trainers_contribution_subtracted():
-        assert any("has died" in str(run_with_deaths(trainer_death=death).problems) for death in deaths)
 
 
 def test_deleting_the_old_checkpoint_first_is_detected() -> None:

@@ -143,6 +143,11 @@ class MergeMember:
         return self._acceptor(self._chain.current_round).promised
 
     @property
+    def may_have_contributed(self) -> bool:
+        """True if any process of this node may have contributed to the current round. A promise is on disk first."""
+        return self.promised is not None or self._chain.head in self._cannot_vote_on
+
+    @property
     def is_involved(self) -> bool:
         """True if this node has contributed to the current round or accepted a record in it."""
         return self._step.has_contributed or self._acceptor(self._chain.current_round).accepted is not None

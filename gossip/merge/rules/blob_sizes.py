@@ -135,6 +135,9 @@ class MergeShape:
         """
         if height == 1 or point == before or point >= self.rules.points:
             return tuple(range(self.partitions))
+        return self.shard_at(height)
+
+    def shard_at(self, height: int) -> tuple[int, ...]:
         return self.shards[height % self.rotation]
 
     def shards_in(self, moved: Sequence[int]) -> int:

@@ -194,7 +194,7 @@ class NodeBranchHost:
         if followers and (tokens or own.record.work) and not self._is_behind():
             await self._wait_loaded()
         if all(each.record.parent != self._chain.head for each in branch):
-            await self._host.save_origin(self._disk)
+            await self._host.write_base()
         is_last = self._host.shape.rules.is_last_point
         if tokens:
             await self._drop(tokens)

@@ -1,59 +1,157 @@
-"""Decides, without side effects, how a merge changes the live weights::
+"""Decides how a merge changes the live weights, which are always a *base* merge plus this node's progress. No I/O.
 
-    live <- global weights + (live - own contribution)
+One rule serves an ordinary merge, a wake-up, a download, a combination and a start. For each shard:
 
-This *rebase* preserves the steps taken during the merge. A node left out of the average rebases against the previous
-global weights, so its progress carries into the next round. Likewise, a lossily compressed contribution counts as its
-decoded value. The compression error stays in the live weights as error feedback, until a closing merge delivers it.
+* If no contribution of this node was merged since the base, the progress is kept.
+* If only the one in a *slot* was merged, the slot is subtracted. The steps since, and the compression error, remain.
+* Otherwise, and if the merge does not continue the base, the global weights replace the shard.
 """
 
 from __future__ import annotations
 
-from collections.abc import Collection, Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
+from typing import NamedTuple
 
-from gossamer.gossip.merge.messages import MergeRecord
-from gossamer.gossip.merge.rules.blob_sizes import MergeRules
+from gossamer.gossip.merge.messages import CommittedRecord, MergeRecord
+from gossamer.gossip.merge.rules.blob_sizes import MergeRules, MergeShape
 from gossamer.gossip.merge.rules.record import record_hash, restored_height
+from gossamer.gossip.merge.rules.standings import rejected_by
 from gossamer.gossip.merge.rules.work import keeps, lead, work_of
-from gossamer.node.status import DiscardReason
-from gossamer.node.trainer.buffer_state import Change
-from gossamer.node.weights.merging.values import Included, MergeValues, OriginReader
-from gossamer.training.codecs.streaming import block_slices
-from gossamer.training.outer.partitions import Partitions
+from gossamer.node.weights.merging.values import PendingContribution
 from gossamer.training.outer.state import ModelOuterState
+
+FindRecord = Callable[[bytes], CommittedRecord | None]
 
 
 @dataclass(frozen=True, slots=True)
-class AdoptionPlan:
-    """Sets the ``moved`` partitions to the global weights of ``state``, plus the progress since ``base`` if given."""
+class Base:
+    """A merge or genesis, and its state if this node has it."""
 
-    state: ModelOuterState
+    digest: bytes
+    record: MergeRecord | None
+    state: ModelOuterState | None
+
+
+class Slot(NamedTuple):
+    """A part of the progress that a merge may include."""
+
+    parent: bytes | None
+    """The parent of the round that it is offered to, or None if it is set aside for any round."""
+    contribution: PendingContribution
+
+
+class OwnMerge(NamedTuple):
+    """A contribution of this node that a record has averaged or rejected."""
+
+    parent: bytes | None
+    """None if the round is unknown."""
     moved: Sequence[int]
-    base: OriginReader | None = None
-    reason: DiscardReason = "behind"
-    """Why the unmerged steps are discarded in the partitions that are ``replaced``."""
-    unknown: Collection[int] = ()
-    """The partitions that ``base`` cannot be asked for, because their progress is unknown."""
-    spent: Collection[int] = ()
-    """The partitions in which ``base`` is a resumed checkpoint, so that only the steps since then remain."""
+    weight: int
+    is_rejected: bool = False
 
-    @property
-    def replaced(self) -> Collection[int]:
-        return self.moved if self.base is None else self.unknown
 
-    def change(self, partitions: Partitions, merge: bytes | None = None) -> Change:
-        blocks = (
-            (
-                partitions.bounds[partition] + at.start,
-                self.state.partitions[partition].global_weights_at(at),
-                None if self.base is None or partition in self.unknown else self.base(partition, at),
-            )
-            for partition in self.moved
-            for at in block_slices(partitions.size(partition))
-        )
-        is_whole = len(self.moved) == len(partitions) and not self.unknown
-        return Change(blocks, bool(self.replaced), is_whole, merge, partitions.span_of(self.moved))
+class ShardMove(NamedTuple):
+    is_replaced: bool
+    merged: OwnMerge | None = None
+    """The latest of this node's contributions to the shard since the base."""
+    subtracted: PendingContribution | None = None
+
+
+@dataclass(frozen=True, slots=True)
+class MovePlanner:
+    local: str
+    shape: MergeShape
+    base: Base
+    slots: Sequence[Slot]
+    """Newest first. The oldest one of a round stands in for anything that a dead process has offered to it."""
+    is_last_adopted: bool
+    """True if no process has adopted a merge after the base, so that only the next round can have a contribution."""
+    find: FindRecord
+
+    def plan(self, record: MergeRecord, *, keeps_progress: bool = True) -> list[ShardMove]:
+        """Return the move of each shard to ``record``."""
+        is_continued = self._is_continued_by(record)
+        own = self._own_merges(record) if is_continued else self._own_merge_in(record)
+        has_base = keeps_progress and is_continued and self.base.state is not None
+        return [self._plan_shard(shard[0], own, has_base=has_base) for shard in self.shape.shards]
+
+    def _plan_shard(self, partition: int, own: Sequence[OwnMerge], *, has_base: bool) -> ShardMove:
+        merges = [each for each in own if partition in each.moved]
+        if not merges:
+            return ShardMove(is_replaced=not has_base)
+        # A handover claims no tokens in the shards that earlier rounds have merged.
+        spent = {at for earlier in own[own.index(merges[0]) + 1 :] for at in earlier.moved}
+        unspent = merges[0]._replace(moved=[at for at in merges[0].moved if at not in spent])
+        slot = self._slot_of(unspent, partition) if len(merges) == 1 else None
+        if slot is not None and not has_base and slot.values is None:
+            slot = None  # Only a snapshot can be subtracted without the base.
+        return ShardMove(slot is None, merges[0], slot)
+
+    def _slot_of(self, merge: OwnMerge, partition: int) -> PendingContribution | None:
+        """Recognize a slot by its weight. Any other offer followed the checkpoint, and so contains the oldest."""
+        if merge.parent is None:
+            return None
+        slots = [slot for slot in self.slots if slot.contribution.covers([partition])]
+        offered = [slot.contribution for slot in slots if slot.parent == merge.parent]
+        set_aside = [slot.contribution for slot in slots if slot.parent is None]
+        matching = [each for each in offered + set_aside if self._matches(each, merge)]
+        return next(iter(matching + offered[-1:]), None)
+
+    def _matches(self, contribution: PendingContribution, merge: OwnMerge) -> bool:
+        shards = self.shape.shards
+        claimed = [shard[0] for shard, tokens in zip(shards, contribution.tokens, strict=True) if tokens]
+        is_complete = contribution.covers(set(claimed).intersection(merge.moved))
+        return is_complete and contribution.weight_in(merge.moved, shards) == merge.weight
+
+    def _is_continued_by(self, record: MergeRecord) -> bool:
+        if is_next(self.base.digest, record):
+            return not restored_height(record)
+        return self.base.record is not None and continues(self.base.record, record, self.shape.rules)
+
+    def _own_merge_in(self, record: MergeRecord) -> list[OwnMerge]:
+        if record.combines or restored_height(record):
+            return []
+        rejected = rejected_by(record.review.verdicts) if record.review else set()
+        return [
+            OwnMerge(record.parent, each.moved, each.weight, is_rejected=at in rejected)
+            for at, each in enumerate(record.contributors)
+            if each.peer == self.local
+        ]
+
+    def _own_merges(self, last: MergeRecord) -> list[OwnMerge]:
+        """Return this node's contributions from the base to ``last``, newest first."""
+        own: list[OwnMerge] = []
+        record = last
+        while not record.combines:
+            own += self._own_merge_in(record)
+            if record.parent == self.base.digest:
+                return own
+            if (parent := self.find(record.parent)) is None:
+                break
+            record = parent.record
+        return self._infer_own_merges(last)
+
+    def _infer_own_merges(self, last: MergeRecord) -> list[OwnMerge]:
+        """Without the records in between, only the total weight is known. A round covers one shard or all."""
+        before = self.base.record
+        assert before is not None, "only the next merge continues a base without a record"
+        weight = merged_tokens(before, last, self.local)
+        if weight <= 0:  # The count falls if strangers have refused the branch.
+            return []
+        shard = OwnMerge(self.base.digest, self.shape.shard_at(before.height + 1), weight)
+        whole = shard._replace(moved=range(self.shape.partitions))
+        for merge in (shard, whole):
+            if any(self._matches(slot.contribution, merge) for slot in self.slots):
+                return [merge]
+        if self.is_last_adopted and self.slots:
+            return [shard]  # Merges of the whole model are rare.
+        return [whole._replace(parent=None)]
+
+
+def is_next(base: bytes, record: MergeRecord) -> bool:
+    """Return whether ``record`` follows from ``base`` by one merge that combines no branches."""
+    return record.parent == base and not record.combines
 
 
 def continues(before: MergeRecord, after: MergeRecord, rules: MergeRules) -> bool:
@@ -66,16 +164,6 @@ def continues(before: MergeRecord, after: MergeRecord, rules: MergeRules) -> boo
         return False
     is_given_up = lead(before.work, after.work) > 0
     return rules.distrusts_branches or is_given_up or keeps(after.work, before.work)
-
-
-def has_contributed(before: MergeRecord, after: MergeRecord, local: str) -> bool:
-    """Return whether records show a contribution of this node between ``before`` and ``after``."""
-    return merged_tokens(before, after, local) > 0
-
-
-def carry_over(state: ModelOuterState, before: ModelOuterState, moved: Sequence[int]) -> AdoptionPlan:
-    """Plan the move to ``state`` with all progress since ``before``."""
-    return AdoptionPlan(state, moved, lambda partition, at: before.partition(partition).global_weights[at])
 
 
 def merged_tokens(before: MergeRecord, after: MergeRecord, local: str) -> int:
@@ -92,71 +180,3 @@ def adds_older_branch(before: MergeRecord, after: MergeRecord) -> bool:
     head = record_hash(before)
     branch = after.combines.branch
     return branch.record == head or (after.parent == head and lead(before.work or (), branch.work) > 0)
-
-
-@dataclass(frozen=True, slots=True)
-class AdoptionPlanner:
-    """Plans an adoption from what the node holds just before it. ``head`` is the hash of the last adopted merge."""
-
-    values: MergeValues
-    local: str
-    head: bytes
-    head_record: MergeRecord | None
-    head_state: ModelOuterState | None
-    based_on: bytes
-    """The merge that the live weights are based on."""
-    offers: Sequence[tuple[Included, int]]
-    """What the live weights have contributed to the round after ``head``, with the weight of each form."""
-    keeps_progress: bool
-    """Whether the progress since ``head`` is worth keeping if the next merge leaves it out."""
-
-    def plan(
-        self, record: MergeRecord, state: ModelOuterState, pending: Included | None, *, was_reset: bool
-    ) -> AdoptionPlan:
-        """Plan the move to ``state``, the results of ``record``. ``pending`` is this node's part of the average.
-
-        ``was_reset`` is true if the live weights have returned to ``head`` since this node contributed.
-        """
-        if not self.is_next(record):
-            return self._plan_jump(record, state, pending)
-        included = self._included_part(record, pending)
-        if self.head_state is None or not self.keeps_progress or restored_height(record):
-            return AdoptionPlan(state, range(len(record.results)), included)
-        is_contributor = any(contribution.peer == self.local for contribution in record.contributors)
-        if is_contributor and not was_reset:
-            # If an earlier process contributed, how much of the progress it covered is unknown, so it is dropped.
-            return AdoptionPlan(state, record.moved, included)
-        return carry_over(state, self.head_state, record.moved)
-
-    def merged_unseen(self, record: MergeRecord) -> Included | None:
-        """Return the contribution that a merge before ``record`` has included while this node slept or was cut off."""
-        last = self.head_record
-        if self.is_next(record) or last is None or not has_contributed(last, record, self.local):
-            return None
-        # If the round was called both for a shard and for the whole model, only the weight tells which was merged.
-        merged = merged_tokens(last, record, self.local)
-        possible = [offer for offer, weight in self.offers if len(self.offers) == 1 or weight == merged]
-        return possible[0] if len(possible) == 1 else None
-
-    def _plan_jump(
-        self, record: MergeRecord, state: ModelOuterState, pending: Included | None
-    ) -> AdoptionPlan:
-        everything = range(len(record.results))
-        last = self.head_record
-        if (
-            self.head_state
-            and last
-            and self.based_on == self.head
-            and continues(last, record, self.values.shape.rules)
-        ):
-            if not has_contributed(last, record, self.local):
-                return carry_over(state, self.head_state, everything)
-            pending = pending or self.merged_unseen(record)
-        return AdoptionPlan(state, everything, self._included_part(record, pending))
-
-    def is_next(self, record: MergeRecord) -> bool:
-        """Return whether ``record`` follows from the global weights by one ordinary merge."""
-        return record.parent == self.head and not record.combines
-
-    def _included_part(self, record: MergeRecord, pending: Included | None) -> OriginReader | None:
-        return self.values.included_part(pending, record, self.head_state) if pending else None

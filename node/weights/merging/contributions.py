@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from functools import partial
 
 import torch
 
@@ -14,9 +15,7 @@ from gossamer.node.trainer.handle import TrainerHandle
 from gossamer.node.weights.merging.global_state import GlobalState
 from gossamer.node.weights.merging.live_weights import LiveWeights
 from gossamer.node.weights.merging.retention import ResultRetention
-from gossamer.node.weights.merging.values import (
-    MergeValues,
-)
+from gossamer.node.weights.merging.values import MergeValues
 from gossamer.p2p.transport import PeerId
 from gossamer.training.inner.learner import WeightsUnavailable
 
@@ -45,6 +44,12 @@ class Contributions:
         self._progress = live.progress
         self._store = store
         self._results = results
+        self._rounds: set[bytes] = set()
+        """The parents of the rounds whose inputs are pinned."""
+        self._closing: bytes | None = None
+
+    def expect_closing(self, parent: bytes) -> None:
+        self._closing = parent
 
     async def contribute(
         self, parent: bytes, moved: Sequence[int], precision: Precision
@@ -60,14 +65,14 @@ class Contributions:
         if self._global.lacks_initial_weights:
             return None
         state = self._global.state
-        self._progress.offer_set_aside(parent)
+        self._progress.offer_prepared(parent, is_closing=parent == self._closing)
         if parent not in self._progress.pending:
-            snapshot = await self._trainer.between_steps(self.snapshot)
-            if snapshot is None and state is None:
-                return None  # The first merge was adopted in the meantime.
-            last = snapshot is not None and self._has_taken_last_step()
-            self._progress.offer(parent, self._progress.contribution(snapshot, precision, is_final=last))
-        pending = self._progress.pending[parent]
+            await self._trainer.between_steps(
+                partial(self._begin, parent, precision, self._progress.based_on)
+            )
+        if (pending := self._progress.pending.get(parent)) is None:
+            return None
+        self._rounds.add(parent)
         try:
             inputs = await self._values.offer(state, pending, moved, owner=_inputs_owner(parent))
         except WeightsUnavailable:
@@ -78,9 +83,16 @@ class Contributions:
             # The round was decided in the meantime, so nothing else would release the inputs.
             await self._results.release(_inputs_owner(parent))
             return None
-        self._progress.sent(parent, moved)
-        weight = self._progress.weight_of(pending, moved)
+        self._progress.sent(parent)
+        weight = pending.weight_in(moved, self._values.shape.shards)
         return Contribution(peer=self._local, weight=weight, moved=list(moved), inputs=inputs)
+
+    def _begin(self, parent: bytes, precision: Precision, based_on: bytes) -> None:
+        """Open the contribution on the training worker, so that a later checkpoint has it in its account."""
+        if based_on == self._progress.based_on:  # Otherwise the round was decided in the meantime.
+            snapshot = self.snapshot()
+            is_final = snapshot is not None and self._has_taken_last_step()
+            self._progress.offer(parent, self._progress.contribution(snapshot, precision, is_final=is_final))
 
     def snapshot(self) -> torch.Tensor | None:
         """Copy the live weights if a contribution needs one. Call this on the training worker."""
@@ -99,7 +111,7 @@ class Contributions:
             is_ready = (
                 progress.based_on == self._global.head
                 and progress.has_unmerged_steps
-                and not progress.pending
+                and not progress.has_offer
             )
             if self._global.state is None or not is_ready:
                 return None
@@ -126,7 +138,8 @@ class Contributions:
         for contributor in record.contributors:
             for ref in contributor.inputs:
                 self._store.pin(ref, owner)
-        parents = {record.parent, *self._progress.pending}
+        parents = {record.parent, *self._rounds}
+        self._rounds.clear()
         self._progress.rounds_ended()  # Clear first: a running ``contribute`` then releases its own inputs.
         for parent in parents:
             await self._results.release(_inputs_owner(parent))

@@ -7,9 +7,8 @@ import torch
 from gossamer.common.errors import GossamerError
 from gossamer.gossip.merge.messages import MergeRecord
 from gossamer.node.trainer.handle import TrainerHandle
-from gossamer.node.weights.merging.values import (
-    MergeValues,
-)
+from gossamer.node.weights.merging.adoption import Base
+from gossamer.node.weights.merging.values import MergeValues
 from gossamer.training.outer.state import ModelOuterState
 
 
@@ -34,6 +33,10 @@ class GlobalState:
         self.head = head
         self.record = record
         self.state = state
+
+    @property
+    def merge(self) -> Base:
+        return Base(self.head, self.record, self.state)
 
     @property
     def lacks_initial_weights(self) -> bool:

@@ -20,15 +20,15 @@ import trio
 from gossamer.common.errors import GossamerError
 from gossamer.gossip.blobs.fetcher import BlobFetcher
 from gossamer.gossip.blobs.store import BlobStore
-from gossamer.gossip.disk import Disk
 from gossamer.gossip.membership.swarm import Swarm
 from gossamer.gossip.merge.messages import CommittedRecord, MergeRecord
 from gossamer.gossip.merge.rules.record import genesis_hash, restored_height
-from gossamer.gossip.merge.rules.record import record_hash as hash_of
 from gossamer.gossip.merge.timeouts import BYTES_PER_S_MIN
 from gossamer.gossip.notifier import ChangeNotifier
+from gossamer.node.state.account import Account
 from gossamer.node.trainer.evaluator import Evaluator
 from gossamer.node.trainer.handle import TrainerHandle
+from gossamer.node.weights.merging.adoption import Base, FindRecord
 from gossamer.node.weights.merging.backstop import Backstop
 from gossamer.node.weights.merging.blobs import MergeBlobs
 from gossamer.node.weights.merging.contributions import Contributions
@@ -37,13 +37,9 @@ from gossamer.node.weights.merging.global_state import GlobalState
 from gossamer.node.weights.merging.judge import NodeMergeJudge
 from gossamer.node.weights.merging.live_weights import LiveWeights
 from gossamer.node.weights.merging.progress import UnmergedProgress
-from gossamer.node.weights.merging.resumption import Origin
 from gossamer.node.weights.merging.retention import ResultRetention
 from gossamer.node.weights.merging.sums import PartitionSums
-from gossamer.node.weights.merging.values import (
-    MergeValues,
-    PendingContribution,
-)
+from gossamer.node.weights.merging.values import MergeValues, PendingContribution
 from gossamer.p2p.transport import PeerId
 from gossamer.training.outer.mixing import RejectedValues
 from gossamer.training.outer.state import ModelOuterState
@@ -89,7 +85,7 @@ class NodeMergeHost:
         values: MergeValues,
         cancel_mixes: Callable[[], None],
         is_far_ahead: Callable[[PeerId], bool],
-        settled_tokens: Sequence[int],
+        find: FindRecord,
     ) -> None:
         self.local = swarm.local
         self.genesis = genesis_hash(swarm.run)
@@ -101,11 +97,13 @@ class NodeMergeHost:
         self._adoptions_in, self._adoptions = trio.open_memory_channel[Adoption](ADOPTIONS_WAITING_MAX)
         self._adoption_taken = ChangeNotifier()
         self._committed: CommittedRecord | None = None
+        self._checkpoint_tokens = 0
+        """Once these tokens are settled, a start no longer needs the base of the newest checkpoint."""
         self.progress = UnmergedProgress(
-            lambda: trainer.tokens, based_on=self.genesis, shards=self.shape.shards, settled=settled_tokens
+            lambda: trainer.tokens, based_on=self.genesis, shards=self.shape.shards
         )
         self.held = GlobalState(self.genesis, trainer, values)
-        self._results = ResultRetention(store, values, self.state)
+        self._results = ResultRetention(store, values, self.state, find)
         self.blobs = MergeBlobs(store, fetcher, self._results)
         self.downloaded = DownloadedPartitions(store, values, self._results)
         self.backstop = Backstop(evaluator, values, self.local)
@@ -115,6 +113,8 @@ class NodeMergeHost:
             values,
             global_state=self.held,
             progress=self.progress,
+            results=self._results,
+            find=find,
             backstop=self.backstop,
             cancel_mixes=cancel_mixes,
         )
@@ -199,8 +199,7 @@ class NodeMergeHost:
             )
             pending = None
         async with self.live.lock:
-            is_new = record_hash != self.progress.based_on
-            await self.take(committed.record, record_hash, pending, rebase=is_new, due_s=due_s)
+            await self.take(committed.record, record_hash, pending, rebase=True, due_s=due_s)
             self._committed = committed
         self.downloaded.adopted()
         self.live.is_refused = False
@@ -210,6 +209,12 @@ class NodeMergeHost:
         self.backstop.adopted(committed.record)
         await self.contributions.release_inputs(committed.record)
         await self._results.decided(committed.record.height, record_hash)
+        if self.progress.settled >= self._checkpoint_tokens or not self._store.has_spare_capacity():
+            await self._results.release_bases()
+        if pending is None:
+            (log.debug if self._trainer.is_released else log.info)(
+                "caught up", height=committed.record.height
+            )
 
     async def take(
         self,
@@ -230,8 +235,11 @@ class NodeMergeHost:
         state = await self.values.assemble(record)
         if isinstance(state, RejectedValues):
             raise GossamerError(f"invalid merge result: {state.text}", why="it would ruin the model")
+        after = Base(record_hash, record, state)
         if rebase:
-            await self.live.move_to(record, record_hash, state, pending)
+            await self.live.move_to(record, after, has_contributed=pending is not None)
+        else:
+            self.live.stay_ahead(after)
         self.held.advance(record_hash, record, state)
         duration_s = 0.0 if due_s is None else trio.current_time() - due_s
         own = [ref for entry in record.contributors if entry.peer == self.local for ref in entry.inputs]
@@ -263,23 +271,16 @@ class NodeMergeHost:
             await self.downloaded.written()
 
     async def recover(
-        self,
-        committed: CommittedRecord,
-        record_hash: bytes,
-        *,
-        rebase: bool,
-        find: Callable[[bytes], CommittedRecord | None] = lambda _: None,
+        self, committed: CommittedRecord, record_hash: bytes, *, is_ahead: bool = False
     ) -> None:
-        """Restore the global weights of the last commit after a restart.
+        """Restore the global weights of the last commit after a restart, and move the live weights to them.
 
-        Set ``rebase`` if the checkpoint predates this merge. ``find`` looks up a committed record by hash. Does nothing
-        if a later merge was adopted in the meantime. Raises GossamerError if a result is unavailable.
+        A checkpoint that ``is_ahead`` is based on a later merge, whose record is damaged. Does nothing if a later
+        merge was adopted in the meantime. Raises GossamerError if a result is unavailable.
         """
-        record = committed.record
-        based_on = self.progress.based_on
-        if rebase:
-            await self._load_origin(find)
-        await self._results.restore(record, find)
+        if not is_ahead:
+            await self.live.load_base()
+        await self._results.restore(committed.record)
         try:
             await self._fetch_lost_results(committed)
         except GossamerError:
@@ -287,14 +288,8 @@ class NodeMergeHost:
             raise
         async with self.live.lock:
             if not self.held.has_begun_adopting:
-                # A new trainer may have started from older weights.
-                rebase |= self.progress.based_on != based_on
-                await self.take(record, record_hash, None, rebase=rebase, due_s=None)
+                await self.take(committed.record, record_hash, None, rebase=not is_ahead, due_s=None)
                 self._committed = committed
-                if rebase:
-                    self.progress.rounds_ended()  # They were not based on these global weights.
-                elif record.work and self.state is not None:
-                    self.live.resumption.origin = Origin(record, self.state, find)
 
     async def _fetch_lost_results(self, committed: CommittedRecord) -> None:
         """Raise GossamerError unless all results are stored. If merges have updates, the adopter downloads them."""
@@ -309,33 +304,32 @@ class NodeMergeHost:
                 ref, holders, RESULT_TIMEOUT_S + ref.size / BYTES_PER_S_MIN, volatile=False
             )
 
-    async def save_origin(self, disk: Disk) -> None:
-        """Keep the adopted merge across a restart, although the chain is about to drop its record.
+    def account(self) -> Account:
+        """Return the account of a checkpoint that is taken now. Call this on the training worker."""
+        return self.live.account()
 
-        The next adoption may be a long download away, and needs that merge to carry the unmerged steps over.
+    async def keep_base(self, account: Account) -> None:
+        self._checkpoint_tokens = account.tokens
+        if account.record is not None:
+            await self._results.keep_base(account.record, account.base)
+
+    async def checkpoint_saved(self) -> None:
+        await self._results.release_bases(keep_newest=self.progress.settled < self._checkpoint_tokens)
+
+    async def write_base(self) -> None:
+        """Write the adopted merge in full, because the chain is about to drop the records from which it follows.
+
+        The next adoption may be a long download away, and a restart needs that merge to keep the unmerged steps.
         """
         record = self.held.record
         if record is not None and record.work and self.progress.has_unmerged_steps:
             with contextlib.suppress(GossamerError, OSError):  # A full disk must not keep the members apart.
                 await self._store.sync(*record.results)
-                await self.live.resumption.save_origin(disk, record)
-
-    async def _load_origin(self, find: Callable[[bytes], CommittedRecord | None]) -> None:
-        resumption = self.live.resumption
-        committed = find(self.progress.based_on)
-        record = committed.record if committed else resumption.saved_origin
-        if record is not None and record.work and resumption.origin is None:
-            await self._results.restore(record, find)
-            # Without that state, the checkpoint's unmerged steps are discarded.
-            with contextlib.suppress(GossamerError, OSError):
-                if (state := await self._results.state_after(record)) is not None:
-                    resumption.origin = Origin(record, state, find)
 
     async def last_usable(self, records: Sequence[CommittedRecord]) -> list[CommittedRecord] | None:
-        by_hash = {hash_of(each.record): each for each in records}
         for committed in reversed(records):
             if self._committed is None:  # After a restart, the results may follow from stored updates.
-                await self._results.restore(committed.record, by_hash.get)
+                await self._results.restore(committed.record)
             if committed == self._committed or all(map(self._store.holds, committed.record.results)):
                 return None if committed is records[-1] else [committed]
         if self._committed is not None:

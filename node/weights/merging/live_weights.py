@@ -1,34 +1,43 @@
-"""Moves the trainer's weights onto new global weights, and accounts for the steps that this merges or discards."""
+"""Moves the trainer's weights from one merge to another, as ``node.weights.merging.adoption`` plans.
+
+The weights and their account change in one call on the training worker, so a checkpoint sees both or neither.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable
-from dataclasses import replace
+import contextlib
+from collections.abc import Awaitable, Callable, Sequence
+from dataclasses import dataclass, replace
 from functools import partial
 
-import structlog
 import trio
 
 from gossamer.gossip.merge.messages import MergeRecord
 from gossamer.gossip.merge.rules.record import record_hash as hash_of
 from gossamer.gossip.merge.rules.record import restored_height
-from gossamer.gossip.merge.rules.standings import rejected_by
+from gossamer.node.state.account import Account, SavedSlot
 from gossamer.node.status import DiscardReason
+from gossamer.node.trainer.buffer_state import Change
 from gossamer.node.trainer.handle import TrainerHandle
-from gossamer.node.weights.merging.adoption import AdoptionPlan, AdoptionPlanner
+from gossamer.node.weights.merging.adoption import Base, FindRecord, MovePlanner, ShardMove, Slot, is_next
 from gossamer.node.weights.merging.backstop import Backstop
 from gossamer.node.weights.merging.global_state import GlobalState
 from gossamer.node.weights.merging.progress import UnmergedProgress
-from gossamer.node.weights.merging.resumption import Resumption
-from gossamer.node.weights.merging.values import (
-    Included,
-    MergeValues,
-    PendingContribution,
-)
+from gossamer.node.weights.merging.retention import ResultRetention
+from gossamer.node.weights.merging.values import MergeValues, PendingContribution
 from gossamer.p2p.transport import PeerId
-from gossamer.training.outer.state import ModelOuterState
+from gossamer.training.codecs.streaming import block_slices
+from gossamer.training.inner.learner import WeightsUnavailable
+from gossamer.training.outer.rebasing import RebaseOrigin
 
-log = structlog.get_logger()
+
+@dataclass(frozen=True, slots=True)
+class Move:
+    before: Base
+    after: Base
+    shards: Sequence[ShardMove]
+    reason: DiscardReason
+    """Why the unmerged steps of replaced shards are discarded."""
 
 
 class LiveWeights:
@@ -40,6 +49,8 @@ class LiveWeights:
         *,
         global_state: GlobalState,
         progress: UnmergedProgress,
+        results: ResultRetention,
+        find: FindRecord,
         backstop: Backstop,
         cancel_mixes: Callable[[], None],
     ) -> None:
@@ -47,98 +58,103 @@ class LiveWeights:
         self._trainer = trainer
         self._values = values
         self._global = global_state
+        self._results = results
+        self._find = find
         self._backstop = backstop
+        self._base = global_state.merge
         self.progress = progress
         self.cancel_mixes = cancel_mixes
-        self.resumption = Resumption(trainer, values, progress, local)
         self.lock = trio.Lock()
         """Serializes changes of the global and the live weights, so that the later one wins."""
         self.is_refused = False
         """True if the next adoption resets the live weights, because the others keep refusing them."""
 
-    async def move_to(
-        self,
-        record: MergeRecord,
-        record_hash: bytes,
-        state: ModelOuterState,
-        pending: PendingContribution | None,
-    ) -> None:
-        own = None if pending is None else Included(pending, record.moved)
-        live = own if self.progress.if_live(pending) else None
-        was_reset = self.progress.predates_reset(record.moved, is_from_this_process=own is not None)
-        plan = self._plan(record, state, live, was_reset=was_reset)
-        included = own or self._planner().merged_unseen(record)
-        is_unknown = plan is not None and plan.base is None and (included is None or own is not live)
-        if is_unknown and (resumed := self._plan_resumed(record, state)):
-            plan, included = resumed, None
-        if plan is not None and plan.replaced and self._trainer.spec.is_custom:
-            # Replacing only a part needs the live weights, which a program may not show for a long time.
-            plan = AdoptionPlan(state, range(len(record.results)))
-        if plan is not None:
-            plan = replace(plan, reason=self._discard_reason(record))
-            await self._trainer.between_steps(partial(self.rebase, plan, record_hash if live else None))
-        self.progress.rebased(record_hash, included, is_rejected=bool(pending) and self._is_rejected(record))
-        self.progress.was_reset({*plan.replaced, *plan.spent} if plan else ())
-        self.resumption.end()
-        if pending is None:
-            (log.debug if self._trainer.is_released else log.info)("caught up", height=record.height)
+    @property
+    def base(self) -> Base:
+        """What the progress is measured from. It differs from the global weights only during a start or a move."""
+        return self._global.merge if self._base.digest == self._global.head else self._base
 
-    def rebase(self, plan: AdoptionPlan, merge: bytes | None, /) -> None:
-        """Apply ``plan`` on the training worker. ``merge`` is the record's hash if the plan may have been prepared."""
-        if plan.replaced:
-            self.progress.overwritten(plan.replaced, plan.reason)
-        self._trainer.apply(plan.change(self._values.partitions, merge))
-        self.cancel_mixes()
+    # --- moving -----------------------------------------------------------------------------------------------
 
-    def _plan(
-        self, record: MergeRecord, state: ModelOuterState, pending: Included | None, *, was_reset: bool
-    ) -> AdoptionPlan | None:
-        """Return None if the live weights must stay as they are."""
+    async def move_to(self, record: MergeRecord, after: Base, *, has_contributed: bool) -> None:
+        """Move to the results of ``record``. ``has_contributed`` is true if it includes this process's offer."""
+        if after.digest == self.progress.based_on:
+            self._base = after
+            return await self.fill_slots()
+        move = self._plan(self.base, after, self.progress.slots)
         # A user's program that trains alone keeps its exact weights. The next contribution has the difference.
-        is_alone = self._trainer.spec.is_custom and pending is not None and len(record.contributors) == 1
-        if is_alone or self._backstop.keeps_own(record):
-            return None
-        if not self._trainer.has_weights:
-            return AdoptionPlan(state, range(len(record.results)))
-        return self._planner().plan(record, state, pending, was_reset=was_reset)
+        is_alone = self._trainer.spec.is_custom and has_contributed and len(record.contributors) == 1
+        keeps_weights = is_alone or self._backstop.keeps_own(record)
+        # The successor of a dead trainer brings the weights of a checkpoint, and makes its own move.
+        awaits_trainer = not (self._trainer.has_weights or self._holds_weights_itself)
+        if keeps_weights:
+            move = replace(move, shards=[each._replace(is_replaced=False) for each in move.shards])
+        change = None if keeps_weights or awaits_trainer else self._change(move, is_named=has_contributed)
+        await self._trainer.between_steps(partial(self.rebase, move, change))
 
-    def _plan_resumed(self, record: MergeRecord, state: ModelOuterState) -> AdoptionPlan | None:
-        """Plan the first move after a restart, and count an earlier process's contribution as merged."""
-        if restored_height(record) or self.is_refused or not self._trainer.has_weights:
-            return None
-        if self.progress.has_detached_contribution and not self._planner().is_next(record):
-            return None  # The merged contribution may be this process's.
-        self.progress.drop_set_aside()  # It repeats the steps of the earlier contribution.
-        held = self._global
-        if held.state is not None and record.parent == held.genesis == held.head == self.progress.based_on:
-            return self.resumption.plan_first(held.state, record, state)
-        return self.resumption.plan(record, state)
+    @property
+    def _holds_weights_itself(self) -> bool:
+        return self._trainer.spec.is_custom or self._trainer.is_released
 
-    def _planner(self) -> AdoptionPlanner:
-        return AdoptionPlanner(
-            self._values,
-            self._local,
-            head=self._global.head,
-            head_record=self._global.record,
-            head_state=self._global.state,
-            based_on=self.progress.based_on,
-            offers=self.progress.live_offers(self._global.head),
-            # During recovery, the checkpoint may already be based on the very merge that is adopted.
-            keeps_progress=self._global.has_begun_adopting and not self.is_refused,
-        )
-
-    def _discard_reason(self, record: MergeRecord) -> DiscardReason:
+    def _plan(self, before: Base, after: Base, slots: Sequence[Slot]) -> Move:
+        record = after.record
+        assert record is not None
+        is_last_adopted = before.digest == self._global.head
+        planner = MovePlanner(self._local, self._values.shape, before, slots, is_last_adopted, self._find)
+        shards = planner.plan(record, keeps_progress=not self.is_refused)
+        is_lost = self._holds_weights_itself and not self._trainer.has_weights
+        # Replacing only a part needs the live weights, which a program may not show for a long time.
+        if is_lost or (self._trainer.spec.is_custom and any(each.is_replaced for each in shards)):
+            shards = [each._replace(is_replaced=True) for each in shards]
         if restored_height(record):
-            return "rollback"
-        return "refused" if self.is_refused else "behind"
+            return Move(before, after, shards, "rollback")
+        return Move(before, after, shards, "refused" if self.is_refused else "behind")
 
-    def _is_rejected(self, record: MergeRecord) -> bool:
-        rejected = rejected_by(record.review.verdicts) if record.review else ()
-        return any(each.peer == self._local and at in rejected for at, each in enumerate(record.contributors))
+    def _change(self, move: Move, *, is_named: bool = False) -> Change:
+        """Return what ``move`` does to the weights. A change that ``is_named`` may have been prepared."""
+        partitions, record, state = self._values.partitions, move.after.record, move.after.state
+        assert state is not None
+        replaced = [each.is_replaced for each in move.shards]
+        is_ordinary = record is not None and is_next(move.before.digest, record) and not any(replaced)
+        moved = record.moved if record is not None and is_ordinary else range(len(partitions))
+        blocks = (
+            (
+                partitions.bounds[partition] + at.start,
+                state.partitions[partition].global_weights_at(at),
+                self._origin(move, shard_move, partition, at),
+            )
+            for shard, shard_move in zip(partitions.shards, move.shards, strict=True)
+            for partition in shard
+            if partition in moved
+            for at in block_slices(partitions.size(partition))
+        )
+        is_whole = len(moved) == len(partitions) and any(replaced) == all(replaced)
+        name = move.after.digest if is_named and is_ordinary else None
+        return Change(blocks, any(replaced), is_whole, name, partitions.span_of(moved))
+
+    def _origin(self, move: Move, shard: ShardMove, partition: int, at: slice) -> RebaseOrigin | None:
+        """Return the weights beyond which the live weights of a block are unmerged progress."""
+        if shard.is_replaced:
+            return None
+        before, record = move.before.state, move.after.record
+        if shard.subtracted is not None and record is not None:
+            return self._values.merged_part(shard.subtracted, record, before, partition, at)
+        assert before is not None
+        return before.partition(partition).global_weights[at]
+
+    def rebase(self, move: Move, change: Change | None) -> None:
+        """Change the weights and their account together. Call this on the training worker."""
+        with self._trainer.exclusively():
+            if change is not None:
+                self._trainer.apply(change)
+                self.cancel_mixes()
+            self.progress.moved(move.after.digest, move.shards, move.reason)
+            self._base = move.after
+            self._fill_slots()
 
     def can_prepare(self, record: MergeRecord) -> bool:
         """Return whether ``record`` is an ordinary merge that includes this node and others."""
-        pending = self.progress.if_live(self.progress.pending.get(record.parent))
+        pending = self.progress.pending.get(record.parent)
         peers = {entry.peer for entry in record.contributors}
         return (
             not self._trainer.is_paused
@@ -153,10 +169,9 @@ class LiveWeights:
         """Compute the change to the live weights while the node waits for its disk, in case ``record`` is committed."""
         state = self._values.applied_state(record)
         if state is not None and self.can_prepare(record):
-            included = Included(self.progress.pending[record.parent], record.moved)
-            base = self._values.included_part(included, record, self._global.state)
-            change = AdoptionPlan(state, record.moved, base).change(self._values.partitions, hash_of(record))
-            await self._trainer.in_background(partial(self._trainer.prepare, change))
+            move = self._plan(self.base, Base(hash_of(record), record, state), self.progress.slots)
+            if (change := self._change(move, is_named=True)).merge is not None:
+                await self._trainer.in_background(partial(self._trainer.prepare, change))
 
     async def discard_progress(self) -> None:
         """Set the live weights to the global weights, if there are any."""
@@ -164,41 +179,111 @@ class LiveWeights:
             await self._discard_progress()
 
     async def _discard_progress(self) -> None:
-        self.resumption.end()
         if self._global.state is not None:
-            plan = AdoptionPlan(self._global.state, range(len(self._values.partitions)))
-            await self._trainer.between_steps(partial(self.rebase, plan, None))
-            self.progress.rebased(self._global.head)
-            self.progress.was_reset(plan.replaced)
+            shards = [ShardMove(is_replaced=True)] * self._values.shape.rotation
+            move = Move(self.base, self._global.merge, shards, "behind")
+            await self._trainer.between_steps(partial(self.rebase, move, self._change(move)))
+
+    # --- checkpoints and starts -------------------------------------------------------------------------------
+
+    def account(self) -> Account:
+        """Return the account of a checkpoint that is taken now. Call this on the training worker."""
+        base, progress = self.base, self.progress
+        slots = [
+            SavedSlot(parent, each.tokens, each.precision, inputs)
+            for parent, each in progress.slots
+            if (inputs := self._values.encoded_so_far(base.state, each))
+        ]
+        record = base.record if base.digest == progress.based_on else None
+        settled = [shard.settled for shard in progress.shards]
+        return Account(progress.based_on, record, settled, slots, self._trainer.tokens)
+
+    def resume(self, account: Account, *, open_round: bytes | None) -> None:
+        """Take over the account of the checkpoint that this node has loaded. ``recover`` then makes the move.
+
+        ``open_round`` is the parent of the round to which an earlier process may have contributed.
+        """
+        self.progress.resume(account.settled, open_round)
+        self._open(replace(account, tokens=self._trainer.tokens), self._base_of(account))
+
+    def continue_from(self, merge: bytes) -> None:
+        """Note that a program has brought weights that are based on ``merge``."""
+        if merge != self.progress.based_on:
+            account = Account(merge, tokens=self._trainer.tokens)
+            self._open(account, self._base_of(account))
+
+    def stay_ahead(self, head: Base) -> None:
+        """Count as progress what the checkpoint has beyond ``head``, because the records in between are damaged."""
+        self._base = head
 
     async def replace_lost_weights(
-        self, based_on: bytes | None, step: int, use_own: Callable[[], Awaitable[None]]
+        self, account: Account | None, begin_afresh: Callable[[], Awaitable[None]]
     ) -> None:
-        """Give a new trainer the global weights, or await ``use_own`` if its own are ``based_on`` the same merge.
-
-        ``step`` is that of the checkpoint that it has resumed.
-        """
+        """Put a new trainer to use, which has resumed the checkpoint with ``account``, or none."""
+        if self._trainer.has_weights:
+            return  # The node has held them during a pause.
+        base = None if account is None else await self._with_state(self._base_of(account))
         async with self.lock:
-            if self._trainer.has_weights:
-                return  # A merge has arrived in the meantime.
-            if self._global.state is not None and based_on != self.progress.based_on:
+            if account is not None and base is not None:
+                await self._trainer.between_steps(partial(self._start_trainer, account, base))
+            elif self._global.state is not None:
                 await self._discard_progress()
             else:
-                await use_own()
-                self.progress.trainer_replaced(based_on or self._global.genesis, step)
-                await self._note_orphan()
+                await begin_afresh()
+                self._open(Account(self._global.genesis), self._global.merge)
+                await self.fill_slots()
+        if base is not None and base.record is not None and self._global.record is not None:
+            await self._results.forget(base.record.results)
 
-    async def _note_orphan(self) -> None:
-        """A contribution that is newer than the new trainer's checkpoint is like one of an earlier process."""
-        held, pending = self._global, self.progress.pending.get(self._global.head)
-        if pending and not self.progress.if_live(pending):
-            self.resumption.end()
-            if held.record and held.record.work and held.state:
-                await self.resumption.trainer_replaced(held.record, held.state)
+    def _start_trainer(self, account: Account, base: Base) -> None:
+        with self._trainer.exclusively():
+            self._trainer.keep_trainers_weights()
+            self._open(account, base)
+            if self._global.record is None or account.base == self._global.head:
+                self._fill_slots()
+            else:
+                move = self._plan(base, self._global.merge, self.progress.slots)
+                self.rebase(move, self._change(move))
 
-    def checkpoint_base(self) -> bytes:
-        """Return the merge that a checkpoint is based on if it is taken now. Call this on the training worker."""
-        based_on = self.progress.based_on
-        self.progress.checkpointed(self._trainer.step)
-        self.resumption.capture(based_on)
-        return based_on
+    def _open(self, account: Account, base: Base) -> None:
+        slots = [Slot(each.parent, self._decode(each)) for each in account.slots]
+        self.progress.started(account.base, account.tokens, slots)
+        self._base = base
+
+    def _decode(self, saved: SavedSlot) -> PendingContribution:
+        sent = {at: self._values.read_update(at, data) for at, data in saved.inputs.items()}
+        return PendingContribution(None, tuple(saved.tokens), False, saved.precision, sent)
+
+    def _base_of(self, account: Account) -> Base:
+        if account.base == self._global.head:
+            return self._global.merge
+        committed = self._find(account.base)
+        return Base(account.base, committed.record if committed else account.record, None)
+
+    async def load_base(self) -> None:
+        """Read the state of the resumed checkpoint's base from the store. Without it, the progress is discarded."""
+        async with self.lock:
+            self._base = await self._with_state(self.base)
+
+    async def _with_state(self, base: Base) -> Base:
+        if base.state is not None or base.record is None:
+            return base
+        return replace(base, state=await self._results.load(base.record))
+
+    async def fill_slots(self) -> None:
+        if self.progress.needs_slots:
+            await self._trainer.between_steps(self._fill_slots)
+
+    def _fill_slots(self) -> None:
+        """Offer the progress so far to the open round. Whatever a dead process has offered to it contains as much."""
+        if not self.progress.needs_slots:
+            return
+        state = self.base.state
+        if state is None and self.base.digest != self._global.genesis:
+            return  # The base has yet to be loaded.
+        with self._trainer.exclusively(), contextlib.suppress(WeightsUnavailable):
+            snapshot = self._trainer.copy() if self._values.needs_snapshot(state, is_final=False) else None
+            slot = self.progress.completed_slot(snapshot)
+            if snapshot is None:
+                self._values.encode(state, slot, range(self._values.shape.partitions))
+            self.progress.inherit(slot)

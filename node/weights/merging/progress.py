@@ -12,7 +12,6 @@ was made. They stay unmerged until a merge that includes them is adopted, so a f
 
 from __future__ import annotations
 
-import math
 from collections import Counter
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, field, replace
@@ -22,17 +21,20 @@ from torch import Tensor
 from gossamer.gossip.merge.rules.blob_sizes import Precision
 from gossamer.gossip.messages import BlobRef
 from gossamer.node.status import DiscardReason
-from gossamer.node.weights.merging.values import Included, PendingContribution
+from gossamer.node.weights.merging.adoption import ShardMove, Slot
+from gossamer.node.weights.merging.values import PendingContribution, claimed_tokens
 
 LEFT_OUT_MAX = 4
 """Missed merges of a shard in a row before a node resets its weights, if the others may be refusing them."""
+INHERITED_MAX = 4
+"""Limit on the slots from earlier processes. Only one that stops or ends the run adds a second to a round."""
 
 
 @dataclass(slots=True, eq=False)
 class ShardProgress:
     number: int
     partitions: Sequence[int]
-    settled: int
+    settled: int = 0
     discarded: Counter[DiscardReason] = field(default_factory=Counter)
     """Settled tokens that are not in the global weights. Only those of dropped branches outlast a restart."""
     is_closed: bool = True
@@ -64,31 +66,21 @@ class UnmergedProgress:
     """
 
     def __init__(
-        self,
-        trained: Callable[[], int],
-        *,
-        based_on: bytes,
-        shards: Sequence[Sequence[int]],
-        settled: Sequence[int],
+        self, trained: Callable[[], int], *, based_on: bytes, shards: Sequence[Sequence[int]]
     ) -> None:
         self._trained = trained
         self.based_on = based_on
         """The merge that the live weights are based on."""
-        self.shards = [ShardProgress(number, each, settled[number]) for number, each in enumerate(shards)]
+        self.shards = [ShardProgress(number, each) for number, each in enumerate(shards)]
         self._pending: dict[bytes, PendingContribution] = {}
-        self._sent: dict[bytes, set[tuple[int, ...]]] = {}
-        """The partitions for which each round has received the pending contribution."""
         self._set_aside: tuple[PendingContribution, list[BlobRef]] | None = None
         """A contribution for whichever rounds it is ready for, and its inputs. Merged shards are removed from it."""
-        self._orphaned: dict[PendingContribution, DiscardReason | None] = {}
-        """Pending contributions that the live weights no longer contain, so that a rebase must not subtract them.
-        If their tokens count as discarded for now, the value is the reason.
-        """
-        self._reset: Collection[int] = ()
-        """The partitions in which the live weights have started over from the results of ``based_on``."""
-        self._sent_before_reset: set[tuple[int, ...]] = set()
-        self._checkpointed: dict[PendingContribution, int] = {}
-        """The step of the first checkpoint that contains each pending contribution."""
+        self._inherited: list[Slot] = []
+        """The slots that the last start has read or filled, newest first."""
+        self._resumed_tokens = 0
+        """The tokens of the checkpoint that the last start has resumed."""
+        self._open_round: bytes | None = None
+        """The parent of the latest round to which any process may have contributed."""
 
     def _shards_in(self, moved: Collection[int]) -> list[ShardProgress]:
         return [shard for shard in self.shards if shard.partitions[0] in moved]
@@ -125,23 +117,11 @@ class UnmergedProgress:
     def merges_missed(self) -> int:
         return max(shard.merges_missed for shard in self.shards)
 
-    # --- weights ----------------------------------------------------------------------------------------------
-
-    def weight_of(self, pending: PendingContribution, moved: Collection[int]) -> int:
-        """Return the tokens that ``pending`` claims in a merge of ``moved``. Without any, it has the weight 1."""
-        return max(
-            1, sum(self._claimed(shard, pending.tokens[shard.number]) for shard in self._shards_in(moved))
-        )
-
     @property
     def settled_weight(self) -> int:
         """What contributions of all settled tokens weigh together."""
-        return sum(self._claimed(shard, range(shard.settled)) for shard in self.shards)
-
-    def _claimed(self, shard: ShardProgress, tokens: range) -> int:
-        """Each of S shards claims every S-th token, so that the weights in a chain add up to the tokens trained."""
         rotation = len(self.shards)
-        return (tokens.stop + shard.number) // rotation - (tokens.start + shard.number) // rotation
+        return sum(claimed_tokens(range(shard.settled), shard.number, rotation) for shard in self.shards)
 
     # --- contributions ----------------------------------------------------------------------------------------
 
@@ -159,13 +139,12 @@ class UnmergedProgress:
         return self._set_aside is not None and not self._set_aside[0].sent
 
     @property
-    def has_detached_contribution(self) -> bool:
-        """True if a merge may include a contribution of this process that is set aside or orphaned."""
-        return bool(self._set_aside or self._orphaned)
-
-    def if_live(self, pending: PendingContribution | None) -> PendingContribution | None:
-        """Return ``pending`` if the live weights still contain it."""
-        return None if pending in self._orphaned else pending
+    def slots(self) -> list[Slot]:
+        """Every part of the progress that a merge may include, newest first."""
+        set_aside = self._set_aside
+        slots = [Slot(*each) for each in list(self._pending.items())]
+        slots += [Slot(None, set_aside[0])] if set_aside else []
+        return list(dict.fromkeys(slots + self._inherited))
 
     def contribution(
         self,
@@ -182,18 +161,8 @@ class UnmergedProgress:
     def offer(self, parent: bytes, pending: PendingContribution) -> None:
         self._pending[parent] = pending
 
-    def sent(self, parent: bytes, moved: Sequence[int]) -> None:
-        forms = self._sent.setdefault(parent, set())
-        if tuple(moved) not in forms:
-            forms.add(tuple(moved))
-            self._checkpointed.clear()  # Further shards may have been encoded from later weights.
-
-    def live_offers(self, parent: bytes) -> list[tuple[Included, int]]:
-        """Return each form in which the live weights were sent to a round, and its weight."""
-        if (pending := self.if_live(self._pending.get(parent))) is None:
-            return []
-        forms = sorted(self._sent.get(parent, ()))
-        return [(Included(pending, moved), self.weight_of(pending, moved)) for moved in forms]
+    def sent(self, parent: bytes) -> None:
+        self._open_round = parent
 
     def withdraw(self, parent: bytes) -> None:
         """Forget a contribution that was never sent, and so cannot be left out."""
@@ -202,9 +171,24 @@ class UnmergedProgress:
     def set_aside(self, pending: PendingContribution, inputs: list[BlobRef]) -> None:
         self._set_aside = pending, inputs
 
-    def offer_set_aside(self, parent: bytes) -> None:
+    def offer_prepared(self, parent: bytes, *, is_closing: bool) -> None:
+        """Offer the contribution that is set aside, or else the slot that a start has filled.
+
+        A second offer to one round could be confused with a dead process's after another crash. A closing merge takes
+        that risk, because no later one may follow.
+        """
         if self._set_aside is not None:
             self._pending.setdefault(parent, self._set_aside[0])
+        elif (inherited := self._inherited_offer(parent)) and not is_closing:
+            self._pending.setdefault(parent, inherited)
+
+    def _inherited_offer(self, parent: bytes) -> PendingContribution | None:
+        return next((slot.contribution for slot in reversed(self._inherited) if slot.parent == parent), None)
+
+    @property
+    def has_offer(self) -> bool:
+        """True if any process may have contributed to the round after ``based_on``."""
+        return bool(self._pending) or self._open_round == self.based_on
 
     def drop_set_aside(self) -> None:
         self._set_aside = None
@@ -233,90 +217,89 @@ class UnmergedProgress:
             if contributed:
                 shard.merges_missed = 0
 
-    def overwritten(self, moved: Collection[int], reason: DiscardReason) -> None:
-        """Discard the unmerged tokens of ``moved``, because global weights replace the live weights there."""
+    def moved(self, merge: bytes, moves: Sequence[ShardMove], reason: DiscardReason) -> None:
+        """Note that the live weights are based on ``merge``. ``reason`` says why replaced shards lose their tokens."""
         trained = self._trained()
-        for shard in self._shards_in(moved):
-            shard.discard(reason, max(0, trained - shard.settled))
-            shard.settled = trained
-        self._set_aside = None
-        self._orphaned = {each: self._orphaned.get(each) or reason for each in list(self._pending.values())}
-
-    def was_reset(self, partitions: Collection[int]) -> None:
-        """Note that ``partitions`` hold nothing beyond ``based_on`` that a contribution has held so far."""
-        self._reset = partitions
-        self._sent_before_reset = set(self._sent.get(self.based_on, ()))
-
-    def predates_reset(self, moved: Sequence[int], *, is_from_this_process: bool) -> bool:
-        """Return whether the live weights hold nothing of a contribution to the round after ``based_on``."""
-        is_earlier = not is_from_this_process or tuple(moved) in self._sent_before_reset
-        return is_earlier and set(moved).issubset(self._reset)
-
-    def rebased(self, merge: bytes, included: Included | None = None, *, is_rejected: bool = False) -> None:
-        """Note that the live weights are based on ``merge``, which has averaged or rejected ``included``."""
+        for shard, move in zip(self.shards, moves, strict=True):
+            if move.merged is not None:
+                self._settle(shard, move.subtracted, is_rejected=move.merged.is_rejected)
+            if move.is_replaced:
+                shard.discard(reason, max(0, trained - shard.settled))
+                shard.settled = trained
         self.based_on = merge
-        if included is not None:
-            self._settle(included, is_rejected=is_rejected)
-        self._spend_set_aside(included.moved if included else ())
+        self._pending = {}
+        # A dead process may have offered what it had set aside to the open round, but not to a later one.
+        set_aside = [slot.contribution for slot in self._inherited if slot.parent is None]
+        rests = [self._rest_of(each, moves) for each in set_aside if merge == self._open_round]
+        self._inherited = [Slot(None, rest) for rest in rests]
+        if any(move.is_replaced for move in moves):
+            self._set_aside = None
+        elif self._set_aside is not None:
+            self._set_aside = self._rest_of(self._set_aside[0], moves), self._set_aside[1]
 
-    def _settle(self, included: Included, *, is_rejected: bool) -> None:
-        pending = included.pending
-        for shard in self._shards_in(included.moved):
-            tokens = pending.tokens[shard.number]
-            end = min(tokens.stop, self._trained())
-            if reason := self._orphaned.get(pending):
-                shard.discard(reason, tokens.start - min(end, shard.settled))
-            if is_rejected:
-                shard.discard("rejected", end - tokens.start)
-            shard.settled = max(shard.settled, end)
-            shard.is_closed = pending.precision != Precision.USUAL
+    def _settle(self, shard: ShardProgress, slot: PendingContribution | None, *, is_rejected: bool) -> None:
+        """Count the tokens of a merged contribution. Without a slot, it has followed the resumed checkpoint."""
+        end = min(self._trained(), self._resumed_tokens if slot is None else slot.tokens[shard.number].stop)
+        if is_rejected:
+            shard.discard("rejected", max(0, end - shard.settled))
+        shard.settled = max(shard.settled, end)
+        if slot is not None:
+            shard.is_closed = slot.precision != Precision.USUAL
 
-    def _spend_set_aside(self, moved: Collection[int]) -> None:
-        if self._set_aside is None:
-            return
-        pending, inputs = self._set_aside
-        tokens = list(pending.tokens)
-        for shard in self._shards_in(moved):
-            tokens[shard.number] = range(shard.settled, shard.settled)
+    def _rest_of(self, set_aside: PendingContribution, moves: Sequence[ShardMove]) -> PendingContribution:
+        tokens = list(set_aside.tokens)
+        for shard, move in zip(self.shards, moves, strict=True):
+            if move.merged is not None or move.is_replaced:
+                tokens[shard.number] = range(shard.settled, shard.settled)
         # A call for the whole model encodes the spent shards again, even if its round is then abandoned.
         unspent = {at for shard in self.shards if tokens[shard.number] for at in shard.partitions}
-        rest = {partition: values for partition, values in pending.sent.items() if partition in unspent}
-        self._set_aside = replace(pending, tokens=tuple(tokens), sent=rest), inputs
+        rest = {partition: values for partition, values in set_aside.sent.items() if partition in unspent}
+        return replace(set_aside, tokens=tuple(tokens), sent=rest)
 
     def rounds_ended(self) -> None:
-        self._pending.clear()
-        self._sent.clear()
-        self._checkpointed.clear()
-        self._orphaned = {}
+        self._pending = {}
 
     def branch_dropped(self, tokens: int) -> None:
         """Count merged tokens as discarded."""
         for shard in self.shards:
             shard.discard("branch", tokens)
 
-    # --- restarts ---------------------------------------------------------------------------------------------
+    # --- starts -----------------------------------------------------------------------------------------------
 
-    def merged_before_restart(self, moved: Collection[int], tokens: int) -> None:
-        """Note that an earlier process has contributed the first ``tokens`` to ``moved``."""
-        for shard in self._shards_in(moved):
-            shard.settled = min(tokens, self._trained())
+    def resume(self, settled: Sequence[int] | None, open_round: bytes | None) -> None:
+        """Take over the counts of an earlier node. A new trainer needs none, because the node's counts go on."""
+        self._open_round = open_round
+        for shard in self.shards:
+            shard.settled = self._trained() if settled is None else settled[shard.number]
 
-    def claimed_before_restart(self, moved: Collection[int], weight: int) -> None:
-        """Like ``merged_before_restart``, for the next contribution in the chain, of which only the weight is known."""
-        shards = self._shards_in(moved)
-        total = sum(shard.settled for shard in shards) + weight * len(self.shards)
-        self.merged_before_restart(moved, total // len(shards))
-
-    def checkpointed(self, step: int) -> None:
-        """Note that the live weights are being saved, and with them what was sent of the pending contribution."""
-        if self.live_offers(self.based_on):
-            self._checkpointed.setdefault(self._pending[self.based_on], step)
-
-    def trainer_replaced(self, based_on: bytes, step: int) -> None:
-        """Note that a new trainer has resumed the checkpoint of ``step``, which may predate pending contributions."""
+    def started(self, based_on: bytes, tokens: int, slots: Sequence[Slot]) -> None:
+        """Note that the live weights are those of a checkpoint, which may lack what this process has offered."""
         self.based_on = based_on
+        self._resumed_tokens = tokens
+        self._pending = {}
         self._set_aside = None
-        self.was_reset(())
-        for pending in self._pending.values():
-            if step < self._checkpointed.get(pending, math.inf):
-                self._orphaned.setdefault(pending, None)
+        self._inherited = list(slots[-INHERITED_MAX:])
+
+    @property
+    def needs_slots(self) -> bool:
+        """True if the open round may merge a contribution of which the account knows nothing in some shard."""
+        if self._open_round != self.based_on or self._pending:
+            return False
+        offer = self._inherited_offer(self.based_on)
+        return offer is None or not offer.covers([shard.partitions[0] for shard in self.shards])
+
+    def completed_slot(self, snapshot: Tensor | None) -> PendingContribution:
+        """Return the stored offer to the open round, with the unmerged tokens in the shards that it lacks."""
+        fresh = self.contribution(snapshot)
+        if (stored := self._inherited_offer(self.based_on)) is None:
+            return fresh
+        tokens = tuple(
+            (stored if stored.covers(shard.partitions) else fresh).tokens[shard.number]
+            for shard in self.shards
+        )
+        return replace(stored, values=snapshot, tokens=tokens, sent=dict(stored.sent))
+
+    def inherit(self, completed: PendingContribution) -> None:
+        stored = self._inherited_offer(self.based_on)
+        others = [slot for slot in self._inherited if slot != (self.based_on, stored)]
+        self._inherited = [*others, Slot(self.based_on, completed)]

@@ -36,9 +36,8 @@ class RecoveryState:
         """Make the stored results of ``record`` recoverable. Raises BlobMissing, StoreFull or OSError."""
         if self.can_recover(record_hash):
             return
-        follows = self.can_recover(record.parent) and self._has_usual_updates(record)
         since = self._since + self._shape.shards_in(record.moved)
-        if follows and since < self.every and all(map(self._store.holds, record.updates)):
+        if self._follows(record) and since < self.every:
             await self._store.sync(*record.updates)
             self._since = since
             await self._pin([*self._pinned, *record.updates])
@@ -47,6 +46,16 @@ class RecoveryState:
             self._since = 0
             await self._pin(record.results)
         self._newest = record_hash
+
+    def needed_for(self, record: MergeRecord, record_hash: bytes) -> Sequence[BlobRef]:
+        """Return the blobs from which the results of the last adopted merge can be computed again."""
+        if self._pinned and self.can_recover(record_hash):
+            return self._pinned
+        return [*self._pinned, *record.updates] if self._pinned and self._follows(record) else record.results
+
+    def _follows(self, record: MergeRecord) -> bool:
+        has_updates = self._has_usual_updates(record) and all(map(self._store.holds, record.updates))
+        return has_updates and self.can_recover(record.parent)
 
     def _has_usual_updates(self, record: MergeRecord) -> bool:
         sizes = [ref.size for ref in record.updates]

@@ -8,6 +8,7 @@ may be lost in a power failure, as long as the update and the previous result ca
 from __future__ import annotations
 
 import contextlib
+import itertools
 from collections import deque
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from functools import partial
@@ -18,10 +19,11 @@ import trio
 from gossamer.common.errors import GossamerError
 from gossamer.common.size_policy import WRITE_AHEAD_BYTES_MIN
 from gossamer.gossip.blobs.store import BlobStore
-from gossamer.gossip.merge.messages import CommittedRecord, MergeRecord
+from gossamer.gossip.merge.messages import MergeRecord
 from gossamer.gossip.merge.rounds.adopter import UPDATES_RETAINED, updates_retained
 from gossamer.gossip.messages import BlobRef
 from gossamer.node.estimates.write_sizes import replayed_max
+from gossamer.node.weights.merging.adoption import FindRecord
 from gossamer.node.weights.merging.recovery import RecoveryState
 from gossamer.node.weights.merging.values import MergeValues
 from gossamer.training.outer.mixing import RejectedValues
@@ -56,8 +58,11 @@ ATTEMPT_BLOBS_MAX = 4096
 class ResultRetention:
     """Pins and persists one node's merge results. ``initial`` is the members' shared initial state, if any."""
 
-    def __init__(self, store: BlobStore, values: MergeValues, initial: ModelOuterState | None) -> None:
+    def __init__(
+        self, store: BlobStore, values: MergeValues, initial: ModelOuterState | None, find: FindRecord
+    ) -> None:
         self._store = store
+        self._find = find
         self._values = values
         self._initial = initial
         self._recovery = RecoveryState(store, values.shape)
@@ -74,6 +79,9 @@ class ResultRetention:
         """The height and pin owner of each accepted record that may still be decided."""
         self._accepted_serial = 0
         self._attempt_blobs: deque[tuple[bytes, BlobRef]] = deque(maxlen=ATTEMPT_BLOBS_MAX)
+        self._bases: list[str] = []
+        """The pin owners of the bases of the newest checkpoint, and of one that is being written."""
+        self._base_serials = itertools.count()
 
     def track_attempt(self, parent: bytes, refs: Iterable[BlobRef | None]) -> None:
         """Track the inputs or outputs of an attempt at the round after ``parent``, to release them later."""
@@ -216,11 +224,30 @@ class ResultRetention:
         """Make the last adopted merge recoverable. Raises BlobMissing, StoreFull or OSError."""
         await self._recovery.write(record, record_hash)
 
-    async def restore(self, record: MergeRecord, find: Callable[[bytes], CommittedRecord | None]) -> None:
-        """Recompute, if possible, the results of ``record`` that an earlier incarnation did not write.
+    async def keep_base(self, record: MergeRecord, record_hash: bytes) -> None:
+        """Keep the last adopted merge recoverable for a new checkpoint, whose progress is measured from it."""
+        needed = self._recovery.needed_for(record, record_hash)
+        self._bases.append(self._pin(f"base/{next(self._base_serials)}", needed))
+        if len(self._bases) > 2:
+            await self.release(self._bases.pop(1))  # Its checkpoint has failed.
 
-        ``find`` looks up a committed record by hash.
-        """
+    async def release_bases(self, *, keep_newest: bool = False) -> None:
+        while len(self._bases) > keep_newest:
+            await self.release(self._bases.pop(0))
+
+    async def load(self, record: MergeRecord) -> ModelOuterState | None:
+        """Return the state after an earlier merge, or None if the store no longer has what that needs."""
+        await self.restore(record)
+        with contextlib.suppress(GossamerError, OSError):
+            return await self.state_after(record)
+        return None
+
+    async def forget(self, results: Iterable[BlobRef]) -> None:
+        """Delete those of the recomputed ``results`` that nothing pins."""
+        await self.release(self._pin("worked-out", list(results)))
+
+    async def restore(self, record: MergeRecord) -> None:
+        """Recompute, if possible, the results of ``record`` that an earlier incarnation did not write."""
         records: list[MergeRecord] = []
         before: MergeRecord | None = record
         while before is not None and not self._holds(before.results):
@@ -231,7 +258,7 @@ class ResultRetention:
             ):
                 return
             records.append(before)
-            committed = find(before.parent)
+            committed = self._find(before.parent)
             before = None if committed is None else committed.record
         if records:
             with contextlib.suppress(GossamerError, OSError):  # The caller then fetches the results.
@@ -251,10 +278,7 @@ class ResultRetention:
                 )
             if index + 1 < len(records):
                 base = await self.state_after(record)
-                for ref in computed.values():
-                    if ref not in records[index + 1].results:
-                        self._store.pin(ref, "worked-out")
-                await self.release("worked-out")
+                await self.forget(ref for ref in computed.values() if ref not in records[index + 1].results)
 
     async def state_after(self, record: MergeRecord | None) -> ModelOuterState | None:
         if record is None or not self._holds(record.results):

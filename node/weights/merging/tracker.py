@@ -20,12 +20,11 @@ from msgspec.structs import replace
 from gossamer.common.errors import GossamerError
 from gossamer.gossip.merge.merger import Merger
 from gossamer.gossip.merge.paxos.waiting import alone_wait_text
-from gossamer.gossip.merge.rules.record import has_sums, included_members
+from gossamer.gossip.merge.rules.record import included_members
 from gossamer.gossip.notifier import ChangeNotifier
 from gossamer.node.home.config import MeasuredLoss
 from gossamer.node.home.folder import runtime_fix_for
 from gossamer.node.rules.recipe import Recipe
-from gossamer.node.state.checkpoints import Checkpoint
 from gossamer.node.state.persistent_state import NodeStateStore
 from gossamer.node.status import MergeReport, WeightsDownload
 from gossamer.node.trainer.evaluator import Evaluator
@@ -190,34 +189,6 @@ class MergeTracker:
             fix=["list the members: gossamer peers", "training continues"],
         )
 
-    def resume(self, checkpoint: Checkpoint | None) -> None:
-        """Determine which merge the live weights are based on, after loading ``checkpoint`` or starting afresh."""
-        last = self._memory.state.last_merge
-        host = self._host
-        saved = host.genesis if last is None else bytes.fromhex(last.record)
-        if checkpoint is not None:
-            host.progress.rebased(checkpoint.based_on or (saved if checkpoint.is_newest else host.genesis))
-        if host.progress.based_on != saved:
-            self._settle_merges_after(saved)
-
-    def _settle_merges_after(self, saved: bytes) -> None:
-        """Count the merged tokens of a checkpoint that is based on another merge than the ``saved`` one.
-
-        All of its tokens count as merged, unless ordinary merges lead from one to the other.
-        """
-        progress = self._host.progress
-        digest = progress.based_on
-        own = []
-        while digest != saved:
-            committed = self._merger.chain.get(digest)
-            if committed is None or not has_sums(committed.record):
-                progress.merged_before_restart(range(self._host.shape.partitions), self._trainer.tokens)
-                return
-            own += [each for each in committed.record.contributors if each.peer == self._host.local]
-            digest = committed.record.parent
-        for contribution in reversed(own):
-            progress.claimed_before_restart(contribution.moved, contribution.weight)
-
     async def _log_waits(self) -> None:
         """A wait may last for half an hour, so each reminder comes twice as late."""
         while True:
@@ -237,9 +208,8 @@ class MergeTracker:
         committed = self._merger.head_record
         while committed is not None and self._merger.head == head:
             try:
-                known = self._merger.chain.get
-                rebase = self._host.progress.based_on not in {head, *self._merger.chain.lost}
-                await self._host.recover(committed, head, rebase=rebase, find=known)
+                is_ahead = self._host.progress.based_on in self._merger.chain.lost
+                await self._host.recover(committed, head, is_ahead=is_ahead)
                 return
             except GossamerError as error:
                 if self._host.shape.updates:
@@ -290,18 +260,10 @@ class MergeTracker:
             self._report_problem(f"the last merge is not on disk: {error.strerror}; {runtime_fix_for(error)}")
 
     async def remember(self, head: bytes) -> None:
-        """Save that a durable checkpoint is based on the merge ``head``, so that a restart need not adopt it again.
-
-        The checkpoint comes first. A crash in between then repeats the adoption instead of skipping it.
-        """
-        if self.last is not None and self.last.record == head.hex():
-            settled = tuple(shard.settled for shard in self._host.progress.shards)
-            known = self._memory.state.settled_tokens(len(settled)) == settled
-            if not (self._is_saved and known and self._is_saved_merge(head)):
-                by_shard = settled if len(set(settled)) > 1 else UNSET
-                await self._save(
-                    tokens_at_last_merge=min(settled), tokens_by_shard=by_shard, last_merge=self.last
-                )
+        """Save the report of the merge ``head``, on which a durable checkpoint is based."""
+        is_reported = self.last is not None and self.last.record == head.hex()
+        if is_reported and not (self._is_saved and self._is_saved_merge(head)):
+            await self._save(last_merge=self.last, tokens_at_last_merge=UNSET, tokens_by_shard=UNSET)
 
     def _is_saved_merge(self, record_hash: bytes) -> bool:
         """Return whether this merge is the saved one: it was reported, and a checkpoint is based on it."""

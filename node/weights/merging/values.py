@@ -7,10 +7,9 @@ order. A sum enters this node's error-feedback residual only after ``settle`` re
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass, field
 from functools import partial
-from typing import NamedTuple
 
 from blake3 import blake3
 from msgspec import UNSET
@@ -63,9 +62,6 @@ from gossamer.training.outer.state import (
     merge_partitions,
 )
 
-OriginReader = Callable[[int, slice], RebaseOrigin]
-"""Maps a partition and a block of it to the weights that progress is measured from."""
-
 ReferenceWeights = Callable[[], MeasuredValues]
 """Measures this node's weights in one partition, on the background worker, to check other members' values against."""
 
@@ -97,12 +93,18 @@ class PendingContribution:
     measured: dict[int, MeasuredValues] = field(default_factory=dict)
     """Without a snapshot, the statistics of the weights that each partition was encoded from."""
 
+    def covers(self, partitions: Collection[int]) -> bool:
+        return self.values is not None or all(partition in self.sent for partition in partitions)
 
-class Included(NamedTuple):
-    """The partitions of a contribution that a merge has averaged."""
+    def weight_in(self, moved: Collection[int], shards: Sequence[Sequence[int]]) -> int:
+        """Return the tokens that it claims in a merge of ``moved``. Without any, it has the weight 1."""
+        numbers = [number for number, shard in enumerate(shards) if shard[0] in moved]
+        return max(1, sum(claimed_tokens(self.tokens[number], number, len(shards)) for number in numbers))
 
-    pending: PendingContribution
-    moved: Sequence[int]
+
+def claimed_tokens(tokens: range, shard: int, rotation: int) -> int:
+    """Each of S shards claims every S-th token, so that the weights in a chain add up to the tokens trained."""
+    return (tokens.stop + shard) // rotation - (tokens.start + shard) // rotation
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -202,22 +204,36 @@ class MergeValues:
     ) -> list[BlobRef]:
         """Store and pin the ``moved`` partitions: as pseudo-gradients from ``base`` if given, else as weights."""
 
-        def encode(weights: Tensor) -> list[Data]:
-            return [self._encode(base, pending, partition, weights) for partition in moved]
-
         def encode_and_hash() -> list[Blob]:
-            if all(partition in pending.sent for partition in moved):
-                return [self._store.blob_of(pending.sent[partition].data) for partition in moved]
-            for partition in moved:
-                self._residuals[partition].prefetch()
-            if pending.values is None:
-                parts = self._trainer.use_weights(encode, self.partitions.span_of(moved))
-            else:
-                parts = encode(pending.values)
-            return list(map(self._store.blob_of, parts))
+            if not all(partition in pending.sent for partition in moved):
+                for partition in moved:
+                    self._residuals[partition].prefetch()
+            return list(map(self._store.blob_of, self.encode(base, pending, moved)))
 
         blobs = await self._trainer.in_background(encode_and_hash)
         return [await self._store.put(blob, owner=owner, volatile=True) for blob in blobs]
+
+    def encode(
+        self, base: ModelOuterState | None, pending: PendingContribution, moved: Sequence[int]
+    ) -> list[Data]:
+        """Return the inputs for ``moved``. Those that ``pending`` lacks come from the live weights. May block."""
+
+        def encode(weights: Tensor) -> list[Data]:
+            return [self._encode(base, pending, partition, weights) for partition in moved]
+
+        if all(partition in pending.sent for partition in moved):
+            return [pending.sent[partition].data for partition in moved]
+        if pending.values is None:
+            return self._trainer.use_weights(encode, self.partitions.span_of(moved))
+        return encode(pending.values)
+
+    def encoded_so_far(self, base: ModelOuterState | None, pending: PendingContribution) -> dict[int, Data]:
+        """Return the pseudo-gradients that later steps can no longer change, by partition. May block."""
+        if pending.values is None:
+            return {partition: values.data for partition, values in list(pending.sent.items())}
+        if base is None or self._updates is None:
+            return {}
+        return dict(enumerate(self.encode(base, pending, range(len(self.partitions)))))
 
     def _encode(
         self, base: ModelOuterState | None, pending: PendingContribution, partition: int, weights: Tensor
@@ -245,28 +261,25 @@ class MergeValues:
     def _rule(self, partition: int) -> RobustRule:
         return self.recipe.outer.averaging(holds_buffers=self.partitions.holds_buffers(partition))
 
-    def included_part(
-        self, included: Included, record: MergeRecord, before: ModelOuterState | None
-    ) -> OriginReader:
-        """Return the part of the snapshot that ``record`` includes, as the base for rebasing.
+    def merged_part(
+        self,
+        pending: PendingContribution,
+        record: MergeRecord,
+        before: ModelOuterState | None,
+        partition: int,
+        at: slice,
+    ) -> RebaseOrigin:
+        """Return one block of the weights that ``record`` includes of ``pending``.
 
         ``before`` is the state that the pseudo-gradient was computed from. The compression error is excluded,
         so it stays in the live weights, unless no later merge could carry it.
         """
-        pending = included.pending
-        sent = {} if pending.is_final and record.point >= self.recipe.points else pending.sent
-
-        def part(partition: int, at: slice) -> RebaseOrigin:
-            if before is not None and partition not in included.moved:
-                return before.partition(partition).global_weights[at]
-            if before is None or partition not in sent:
-                assert pending.values is not None
-                return self.partitions.cut(pending.values, partition)[at]
-            return Difference(
-                before.partitions[partition].materialize().global_weights[at], sent[partition].part(at)
-            )
-
-        return part
+        is_last = pending.is_final and record.point >= self.recipe.points
+        if before is None or is_last or partition not in pending.sent:
+            assert pending.values is not None
+            return self.partitions.cut(pending.values, partition)[at]
+        weights = before.partitions[partition].materialize().global_weights[at]
+        return Difference(weights, pending.sent[partition].part(at))
 
     async def sum(self, base: ModelOuterState | None, inputs: SumInputs) -> PartitionResult:
         """Store the weighted average and, if it is an update, the state that results from applying it.

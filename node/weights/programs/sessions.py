@@ -162,7 +162,7 @@ class ProgramSessions:
         await trio.to_thread.run_sync(trainer.attach, program.link, continues)
         if continues:
             trainer.step = program.step
-            self._host.progress.rebased(based_on)
+            self._host.live.continue_from(based_on)
         trainer.program_device, program.continues, self._pace.is_idle = program.device, continues, False
         trainer.length, trainer.fingerprints = program.length, []
 

@@ -17,6 +17,7 @@ from gossamer.node.downloads.hub_data import HubName
 from gossamer.node.home.disk import LocalDisk
 from gossamer.node.home.folder import AlreadyRunning, Home
 from gossamer.node.home.startup_marker import StartupInfo, StartupMarker, read_startup_marker
+from gossamer.node.state.account import Account
 from gossamer.node.state.checkpoints import Checkpoints
 
 EVERY_BYTE = bytes(range(256)) + b"\r\n\n"
@@ -78,7 +79,7 @@ async def test_checkpoints_work_in_a_deep_folder(tmp_path: Path) -> None:
     root = tmp_path / ("deep" * 30)
     checkpoints = Checkpoints(LocalDisk(root))
     for step in (1, 2, 3):
-        await checkpoints.save(step, b"state", based_on=bytes(32))
+        await checkpoints.save(step, b"state", Account(bytes(32)))
     assert (await checkpoints.load()).step == 3
     files.delete_tree(root)
     assert not root.exists()

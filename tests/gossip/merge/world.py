@@ -93,6 +93,9 @@ class IntegerHost:
         self.fetches: Counter[bytes] = Counter()
         """Number of requests for each blob."""
 
+    def expect_closing(self, parent: bytes) -> None:
+        pass
+
     async def contribute(self, parent: bytes, moved: Sequence[int], precision: int) -> Contribution | None:
         await trio.sleep(0.01)
         inputs = [self.keep(self.live[partition]) for partition in moved]

@@ -1,5 +1,6 @@
 """The local disk, checkpoints and persistent node state."""
 
+import contextlib
 import errno
 import fcntl
 import os
@@ -19,6 +20,7 @@ from gossamer.common.size_policy import SizePolicy
 from gossamer.netsim.world.disk import SimDisk
 from gossamer.node.estimates.write_budget import WriteBudget
 from gossamer.node.home.disk import LocalDisk
+from gossamer.node.state.account import Account
 from gossamer.node.state.checkpoints import FOLDER, Checkpoints
 from gossamer.node.state.persistent_state import PATH, STATE_FILE, NodeState, begin_incarnation
 from gossamer.node.weights.checkpointer import Checkpointer
@@ -155,7 +157,12 @@ def merging_trainer(states=(b"state",), values=1000):
         checkpoint=lambda: (10, [next(states)]),
         between_steps=done,
         in_background=done,
+        exclusively=contextlib.nullcontext,
     )
+
+
+def accounts_based_on(merge):
+    return SimpleNamespace(account=lambda: Account(merge), keep_base=AsyncMock())
 
 
 @pytest.mark.parametrize("states", [(b"earlier", b"later"), (b"later", b"earlier")])
@@ -170,7 +177,7 @@ async def test_later_of_two_concurrent_checkpoints_wins(tmp_path: Path, states: 
         Checkpoints(disk),
         trainer=merging_trainer(states),
         budget=WriteBudget(),
-        based_on=lambda: b"merge",
+        accounts=accounts_based_on(b"merge"),
         on_saved=taken,
         free_space=AsyncMock(return_value=False),
     )
@@ -200,7 +207,7 @@ async def test_checkpoints_that_take_long_are_taken_less_often(autojump_clock: M
         cast(Checkpoints, SimpleNamespace(size=0, save=save)),
         trainer=merging_trainer(),
         budget=WriteBudget(),
-        based_on=lambda: b"merge",
+        accounts=accounts_based_on(b"merge"),
         on_saved=taken,
         free_space=AsyncMock(return_value=False),
     )
@@ -228,7 +235,7 @@ async def test_unneeded_files_are_deleted_for_a_checkpoint_on_a_full_disk(tmp_pa
         checkpoints,
         trainer=merging_trainer(),
         budget=WriteBudget(),
-        based_on=lambda: b"merge",
+        accounts=accounts_based_on(b"merge"),
         on_saved=AsyncMock(),
         free_space=make_room,
     )
@@ -252,7 +259,7 @@ async def test_large_model_checkpoints_wait_for_a_merge_for_a_limited_time(
         cast(Checkpoints, SimpleNamespace(size=0, save=save, step=0)),
         trainer=merging_trainer(values=values),
         budget=WriteBudget(),
-        based_on=lambda: b"merge",
+        accounts=accounts_based_on(b"merge"),
         on_saved=AsyncMock(),
         free_space=AsyncMock(return_value=False),
     )

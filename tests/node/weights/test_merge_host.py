@@ -25,6 +25,7 @@ from gossamer.gossip.merge.messages import (
     Ballot,
     CommittedRecord,
     Contribution,
+    MemberWork,
     MergeRecord,
     RosterEntry,
     SignedContribution,
@@ -39,6 +40,7 @@ from gossamer.node.costs import Costs
 from gossamer.node.estimates.write_sizes import WRITTEN_EVERY
 from gossamer.node.model import stored_weights
 from gossamer.node.rules.recipe import Recipe
+from gossamer.node.state.account import Account
 from gossamer.node.weights.merging.downloaded import UPDATES_MAX
 from gossamer.node.weights.merging.host import ADOPTIONS_WAITING_MAX, NodeMergeHost
 from gossamer.node.weights.merging.values import CACHED_SUMS_MAX, MergeValues, SumInputs
@@ -113,6 +115,7 @@ class Node:
         self.store = BlobStore(disk or MemoryDisk(), quota_bytes=1 << 30)
         self.learner = OneWeight(value)
         self.workers = Workers()
+        self.records = {}
         trainer = self.trainer = SimTrainer(self.learner, self.workers, Costs())
         spec = RunSpec(
             name="host", outliers="leave-out", outer=NesterovSpec() if updates else PlainOuterSpec()
@@ -131,7 +134,7 @@ class Node:
             values=self.values,
             cancel_mixes=lambda: None,
             is_far_ahead=lambda peer: False,
-            settled_tokens=[0],
+            find=lambda digest: self.records.get(digest),
         )
         self.learner.live.fill_(value)
 
@@ -192,7 +195,7 @@ async def test_merge_is_applied_once_if_a_call_arrives_during_recovery(recovery_
     node.host.held.recovery_failed = recovery_failed
     ours = await node.host.contributions.contribute(head, [0], Precision.USUAL)
     assert (ours is not None) == recovery_failed
-    await node.host.recover(last, head, rebase=True)
+    await node.host.recover(last, head)
     assert node.learner.live[0] == 5.0
     node.learner.live += 0.25
     following = await merge_without_us(node, head, 2, global_weights=3.0)
@@ -258,27 +261,86 @@ async def adopt_left_out(node: Node, merge: CommittedRecord) -> None:
     await node.host.adopt(merge, record_hash(merge.record), False, due_s=None)
 
 
-@pytest.mark.parametrize(("is_reset", "expected"), [(False, 0.75), (True, 1.0)])
-async def test_contribution_from_before_a_restart_is_not_counted_twice(is_reset, expected, autojump_clock):
-    """The progress may be a part of that contribution, unless the global weights have replaced the checkpoint's."""
-    node = Node(0.5, updates=OuterOptimizer(FP32, 0.7, 0.9))
+async def restarted_at_first_merge(weights, *, has_promised=True):
+    """Return a node whose checkpoint has ``weights`` and is based on the last merge, whose result is 0.5."""
+    node = Node(weights, updates=OuterOptimizer(FP32, 0.7, 0.9))
     first = await merge_without_us(node, GENESIS, 1, global_weights=0.5)
     head = record_hash(first.record)
-    await node.host.recover(first, head, rebase=is_reset)
-    assert node.learner.live[0] == 0.5
+    node.host.live.resume(Account(head, first.record, [0]), open_round=head if has_promised else None)
+    await node.host.recover(first, head)
+    assert node.learner.live[0] == weights
+    return node, head
+
+
+@pytest.mark.parametrize("weights", [0.5, 0.625])
+async def test_contribution_from_before_a_restart_is_not_counted_twice(weights, autojump_clock):
+    node, head = await restarted_at_first_merge(weights)
     node.learner.live += 0.25
     ours = await merge_without_us(node, head, 2, global_weights=0.75)
     (contributor,) = ours.record.contributors
     ours = replace(ours, record=replace(ours.record, contributors=[replace(contributor, peer=OURS)]))
     await adopt_left_out(node, ours)
-    assert node.learner.live[0] == expected
+    assert node.learner.live[0] == 1.0
 
 
-async def test_checkpoint_based_on_the_last_merge_is_not_rebased_twice(autojump_clock):
-    node = Node(0.5, updates=OuterOptimizer(FP32, 0.7, 0.9))
-    first = await merge_without_us(node, GENESIS, 1, global_weights=0.5)
-    await node.host.recover(first, record_hash(first.record), rebase=True)
-    assert node.learner.live[0] == 0.5
+@pytest.mark.parametrize(
+    ("has_promised", "is_closing", "progress"),
+    [(True, False, 0.125), (True, True, 0.375), (False, False, 0.375)],
+)
+async def test_restarted_node_offers_its_checkpoint_only_to_a_round_that_had_begun(
+    has_promised, is_closing, progress, autojump_clock
+):
+    node, head = await restarted_at_first_merge(0.625, has_promised=has_promised)
+    node.learner.live += 0.25
+    if is_closing:
+        node.host.contributions.expect_closing(head)
+    ours = await node.host.contributions.contribute(head, [0], Precision.USUAL)
+    assert FP32.decode(await node.store.view(ours.inputs[0]), VALUES)[0] == -progress
+
+
+@pytest.mark.parametrize("is_large", [False, True])
+async def test_base_of_a_checkpoint_stays_on_disk_until_its_steps_are_merged(
+    is_large, monkeypatch, autojump_clock
+):
+    if is_large:
+        monkeypatch.setattr("gossamer.node.estimates.write_sizes.LARGE_STATE_BYTES", 1)
+    updates, disk = OuterOptimizer(FP32, 0.7, 0.9), SimDisk()
+    node = Node(0.25, updates=updates, disk=disk)
+
+    async def merge(height):
+        head = node.host.head
+        update = await node.store.put(FP32.encode(filled(-0.01 * height)), volatile=True)
+        result = await node.host.sums.apply_update(head, 0, update)
+        last = committed(
+            head, height, Contribution(peer=OTHER, weight=1, moved=[0], inputs=[update]), result, [update]
+        )
+        work = [MemberWork(peer=OTHER, tokens=height, dropped=0)]
+        last = replace(last, record=replace(last.record, work=work))
+        node.records[record_hash(last.record)] = last
+        await node.host.persist_results(last.record)
+        await adopt_left_out(node, last)
+        await node.host.next_adoption()
+        await node.host.write_global_weights()
+        return last
+
+    for height in range(1, 4):
+        await merge(height)
+    account, weights = node.host.account(), float(node.learner.live[0])
+    await node.host.keep_base(account)
+    await node.host.checkpoint_saved()
+    for height in range(4, 4 * WRITTEN_EVERY):
+        last = await merge(height)
+    disk.power_cut()
+
+    again = Node(weights, updates=updates, disk=disk)
+    again.records = node.records
+    await again.store.load()
+    again.host.live.resume(account, open_round=None)
+    await again.host.recover(last, node.host.head)
+    assert again.learner.live[0] - again.host.global_weights[0] == pytest.approx(0.25, abs=1e-4)
+    await node.host.live.discard_progress()
+    await merge(4 * WRITTEN_EVERY)
+    assert not any(owner.startswith("base/") for owner in node.store.owners())
 
 
 async def test_failing_deletions_do_not_block_merges(monkeypatch, autojump_clock):
@@ -475,7 +537,8 @@ async def test_results_lost_in_a_power_cut_are_recomputed(autojump_clock):
     await again.store.load()
     assert again.store.holds(first.record.results[0])
     assert not again.store.holds(second.record.results[0])
-    await again.host.recover(second, parent, rebase=True, find={record_hash(first.record): first}.get)
+    again.records = {record_hash(first.record): first}
+    await again.host.recover(second, parent)
     assert again.store.holds(second.record.results[0])
     assert again.learner.live[0] == again.host.global_weights[0] > 1.0
 
@@ -508,7 +571,8 @@ async def test_few_large_merges_are_written_but_all_are_recoverable(merges, monk
     replay = stored_weights.MergeReplay(chain, again.store, spec, again.host.values.partitions)
     read = await replay.state_after(last.record, 0)
     assert torch.equal(read.global_weights, node.host.global_weights), "readable without a running node"
-    await again.host.recover(last, head, rebase=True, find=known.get)
+    again.records = known
+    await again.host.recover(last, head)
     assert torch.equal(again.host.global_weights, node.host.global_weights)
     intermediate = [ref for number, ref in enumerate(results[:-1]) if number % WRITTEN_EVERY]
     assert not any(map(again.store.holds, intermediate)), "intermediate results are released"

@@ -1,139 +1,230 @@
-"""``UnmergedProgress`` against a model that follows every single token."""
+"""The plan of a move and the account of the progress, against a model that follows every single step."""
 
 import random
 from collections import Counter
+from dataclasses import replace
+from types import SimpleNamespace
 
 import pytest
 
 from gossamer.gossip.merge.rules.blob_sizes import Precision
+from gossamer.node.weights.merging.adoption import Base, MovePlanner, OwnMerge, ShardMove, Slot
 from gossamer.node.weights.merging.progress import LEFT_OUT_MAX, UnmergedProgress
-from gossamer.node.weights.merging.values import Included
+
+KEPT = ShardMove(is_replaced=False)
 
 
-def progress_of(trained, rotation=1, settled=0):
-    shards = [(number,) for number in range(rotation)]
-    return UnmergedProgress(trained, based_on=b"0", shards=shards, settled=[settled] * rotation)
+def progress_of(trained, rotation=1):
+    return UnmergedProgress(trained, based_on=b"0", shards=[(number,) for number in range(rotation)])
+
+
+def merge(progress, digest, pending, moved, *, is_rejected=False):
+    own = OwnMerge(progress.based_on, moved, 1, is_rejected)
+    moves = [ShardMove(False, own, pending) if each.number in moved else KEPT for each in progress.shards]
+    progress.moved(digest, moves, "behind")
 
 
 class Member:
-    """Drives the accounting as the merge host does. ``fates`` says where each token really is in each shard."""
+    """Drives the planner and the account as the node does. A shard's progress is a multiset of steps."""
+
+    fills_slots = True
 
     def __init__(self, seed, rotation):
         self.rng = random.Random(seed)
         self.shards = range(rotation)
-        self.fates = [[] for _ in self.shards]
-        self.offered = self.aside = {}
-        """The tokens of the two contributions, by shard."""
-        self.height = 0
-        self.progress = progress_of(lambda: len(self.fates[0]), rotation)
+        self.shape = SimpleNamespace(
+            shards=[(number,) for number in self.shards], rules=SimpleNamespace(distrusts_branches=True)
+        )
+        self.chain = [self.record(0, [])]
+        self.offers = []
+        """What any process has offered to the open round."""
+        self.promised = None
+        self.merged = [Counter() for _ in self.shards]
+        self.live = [Counter() for _ in self.shards]
+        self.steps = self.tokens = 0
+        self.required = set()
+        """The steps that no crash has excused."""
+        self.progress = progress_of(lambda: self.tokens, rotation)
+        self.checkpoint()
+
+    def record(self, height, contributors):
+        work = [SimpleNamespace(peer="us", tokens=0, dropped=0)]
+        parent = b"%d" % (height - 1)
+        return SimpleNamespace(
+            parent=parent, height=height, contributors=contributors, combines=None, review=None, work=work
+        )
 
     @property
-    def head(self):
-        return b"%d" % self.height
+    def height(self):
+        return int(self.progress.based_on)
 
-    def tokens(self, shard, fate):
-        return [token for token, each in enumerate(self.fates[shard]) if each == fate]
-
-    def move(self, shard, tokens, fate):
-        for token in tokens:
-            self.fates[shard][token] = fate
+    @property
+    def is_at_head(self):
+        return self.height == len(self.chain) - 1
 
     def train(self):
-        count = self.rng.randint(1, 5)
-        for fates in self.fates:
-            fates += ["unmerged"] * count
+        self.steps += 1
+        self.tokens += len(self.shards)
+        self.required.add(self.steps)
+        for live in self.live:
+            live[self.steps] += 1
 
-    def contribution(self):
-        self.train()
-        pending = self.progress.contribution()
-        covered = {shard: self.tokens(shard, "unmerged") for shard in self.shards}
-        assert list(map(list, pending.tokens)) == list(covered.values())
-        return pending, covered
+    def encode(self, pending, moved):
+        for shard in moved:
+            pending.sent.setdefault(shard, self.live[shard].copy())
 
     def contribute(self):
-        if not self.progress.pending:
-            self.progress.offer_set_aside(self.head)
-            self.offered = self.aside
-        if not self.progress.pending:
-            pending, self.offered = self.contribution()
-            self.progress.offer(self.head, pending)
-
-    def withdraw(self):
-        if self.progress.pending:
-            self.progress.withdraw(self.head)
+        if not self.is_at_head:
+            return
+        progress, parent = self.progress, self.progress.based_on
+        moved = self.shards if self.rng.random() < 0.3 else [len(self.chain) % len(self.shards)]
+        progress.offer_prepared(parent, is_closing=False)
+        if parent not in progress.pending:
+            progress.offer(parent, progress.contribution())
+        pending = progress.pending[parent]
+        self.encode(pending, moved)
+        progress.sent(parent)
+        self.promised = parent
+        weight = pending.weight_in(moved, self.shape.shards)
+        self.offers.append(SimpleNamespace(peer="us", moved=moved, weight=weight, sent=dict(pending.sent)))
 
     def set_aside(self):
-        if not self.progress.pending:
-            pending, self.aside = self.contribution()
-            pending.sent.update(dict.fromkeys(self.shards))
+        if self.is_at_head and not self.progress.has_offer:
+            self.train()
+            pending = self.progress.contribution()
+            self.encode(pending, self.shards)
             self.progress.set_aside(pending, [])
 
-    def overwrite(self, moved=None):
-        reason = self.rng.choice(["behind", "refused", "rollback"])
-        self.progress.overwritten(moved or self.shards, reason)
-        for shard in moved or self.shards:
-            self.move(shard, self.tokens(shard, "unmerged"), reason)
+    def drop_set_aside(self):
+        self.progress.drop_set_aside()
 
-    def replace_trainer(self):
-        self.progress.trainer_replaced(self.head, step=0)
-        assert self.progress.if_live(self.progress.pending.get(self.head)) is None
+    def decide(self):
+        own = [self.rng.choice(self.offers)] if self.offers and self.rng.random() < 0.8 else []
+        self.chain.append(self.record(len(self.chain), own))
+        self.offers = []
+        for each in own:
+            for shard in each.moved:
+                self.merged[shard].update(each.sent[shard])
 
-    def merge(self):
-        moved = self.shards if self.rng.random() < 0.2 else [self.height % len(self.shards)]
-        pending = self.progress.pending.get(self.head) if self.rng.random() < 0.7 else None
-        fate = self.rng.choice(["merged", "merged", "rejected"])
-        if pending and not self.progress.if_live(pending):
-            self.overwrite(moved)
-        self.train()  # The trainer does not wait for the adoption.
-        self.height += 1
-        self.progress.rebased(self.head, pending and Included(pending, moved), is_rejected=fate == "rejected")
-        self.progress.rounds_ended()
-        for shard in moved if pending else ():
-            covered = self.offered.pop(shard, [])
-            assert set(covered).isdisjoint(self.tokens(shard, "merged"))
-            self.move(shard, covered, fate)
-        if self.progress.is_set_aside_spent:
-            assert not self.aside
-            self.progress.drop_set_aside()
+    def find(self, digest):
+        return SimpleNamespace(record=self.chain[int(digest)])
 
-    def drop_branch(self):
-        count = min(self.progress.merged, self.rng.randint(1, 9))
-        self.progress.branch_dropped(count)
-        for shard in self.shards:
-            self.move(shard, self.tokens(shard, "merged")[:count], "branch")
+    def moved(self, height):
+        """Return the moves to ``height``, and the progress after them."""
+        base = Base(self.progress.based_on, self.chain[self.height], state="held")
+        planner = MovePlanner("us", self.shape, base, self.progress.slots, True, self.find)
+        moves = planner.plan(self.chain[height])
+        live = [
+            Counter() if move.is_replaced else each.copy()
+            for each, move in zip(self.live, moves, strict=True)
+        ]
+        for shard, move in enumerate(moves):
+            live[shard].subtract(move.subtracted.sent[shard] if move.subtracted else {})
+        return moves, live
 
-    def find_earlier_contribution(self):
-        if not self.progress.pending and not self.progress.has_detached_contribution:
-            shard = self.rng.choice(self.shards)
-            count = self.progress.shards[shard].settled + self.rng.randint(0, 9)
-            self.progress.merged_before_restart([shard], count)
-            self.move(shard, [token for token in self.tokens(shard, "unmerged") if token < count], "merged")
+    def move_to(self, height):
+        if height > self.height:
+            moves, self.live = self.moved(height)
+            self.progress.moved(b"%d" % height, moves, "behind")
+            if self.progress.is_set_aside_spent:
+                self.progress.drop_set_aside()
+
+    def adopt(self):
+        if not self.is_at_head:
+            self.move_to(self.rng.randrange(self.height + 1, len(self.chain)))
+
+    def checkpoint(self):
+        slots = [Slot(parent, replace(each, sent=dict(each.sent))) for parent, each in self.progress.slots]
+        settled = [shard.settled for shard in self.progress.shards]
+        live = [each.copy() for each in self.live]
+        self.saved = self.progress.based_on, settled, slots, self.tokens, live, set(self.required)
+
+    def crash(self, *, of_node=True):
+        adopted = self.height
+        base, settled, slots, tokens, live, required = self.saved
+        self.live, self.required = [each.copy() for each in live], set(required)
+        if of_node:
+            self.tokens = tokens
+            self.progress = progress_of(lambda: self.tokens, len(self.shards))
+            self.progress.resume(settled, self.promised)
+        self.progress.started(
+            base, tokens, [Slot(at, replace(each, sent=dict(each.sent))) for at, each in slots]
+        )
+        self.move_to(adopted)
+        if self.fills_slots and self.progress.needs_slots:
+            slot = self.progress.completed_slot(None)
+            self.encode(slot, self.shards)
+            self.progress.inherit(slot)
+
+    def lose_trainer(self):
+        self.crash(of_node=False)
+
+    def faults(self):
+        live = self.live if self.is_at_head else self.moved(len(self.chain) - 1)[1]
+        for merged, unmerged in zip(self.merged, live, strict=True):
+            total = merged.copy()
+            total.update(unmerged)
+            yield from (f"lost {step}" for step in self.required if total[step] < 1)
+            yield from (
+                f"repeated {step}" for step, count in total.items() if count > 1 or unmerged[step] < 0
+            )
 
 
-EVENTS = [
-    *[Member.train, Member.contribute, Member.merge] * 3,
-    *[Member.withdraw, Member.set_aside, Member.overwrite],
-    *[Member.replace_trainer, Member.drop_branch, Member.find_earlier_contribution],
+WITHOUT_CRASHES = [
+    *[Member.train, Member.contribute, Member.decide, Member.adopt, Member.adopt] * 2,
+    *[Member.set_aside, Member.drop_set_aside],
 ]
+EVENTS = [*WITHOUT_CRASHES, Member.checkpoint, Member.checkpoint, Member.crash, Member.lose_trainer]
 
 
-@pytest.mark.parametrize("seed", range(20))
-@pytest.mark.parametrize("rotation", [1, 3])
-def test_every_token_is_merged_discarded_or_unmerged(seed, rotation):
-    member = Member(seed, rotation)
-    progress = member.progress
-    for event in member.rng.choices(EVENTS, k=300):
+def first_fault(member, events, count=200):
+    history = []
+    for event in member.rng.choices(events, k=count):
         event(member)
-        for shard, fates in zip(progress.shards, member.fates, strict=True):
-            counted = shard.discarded + Counter(merged=shard.merged, unmerged=len(fates) - shard.settled)
-            assert counted == Counter(fates), event
-        assert progress.merged == min(fates.count("merged") for fates in member.fates)
-        assert progress.unmerged == max(fates.count("unmerged") for fates in member.fates)
+        history.append(event.__name__)
+        if fault := next(member.faults(), None):
+            return fault, history[-25:]
+    return None
+
+
+@pytest.mark.parametrize("rotation", [1, 3])
+def test_no_order_of_merges_checkpoints_and_crashes_loses_or_repeats_a_step(rotation):
+    for seed in range(150):
+        assert first_fault(Member(seed, rotation), EVENTS) is None, seed
+
+
+def test_steps_are_lost_unless_a_start_fills_its_slots(monkeypatch):
+    monkeypatch.setattr(Member, "fills_slots", False)
+    assert any(first_fault(Member(seed, 3), EVENTS) for seed in range(20))
+
+
+@pytest.mark.parametrize("rotation", [1, 3])
+def test_the_weights_of_merged_contributions_add_up_to_the_tokens(rotation):
+    for seed in range(20):
+        member = Member(seed, rotation)
+        assert first_fault(member, WITHOUT_CRASHES) is None
+        member.move_to(len(member.chain) - 1)
+        assert not member.progress.discarded
+        own = [each for record in member.chain for each in record.contributors]
+        surplus = sum(each.weight for each in own) - member.progress.settled_weight
+        assert 0 <= surplus <= sum(each.weight == 1 for each in own), "only one without tokens may claim more"
+
+
+def test_replaced_and_rejected_tokens_are_discarded():
+    trained = 8
+    progress = progress_of(lambda: trained, rotation=2)
+    pending = progress.contribution()
+    trained = 11
+    merge(progress, b"1", pending, [0], is_rejected=True)
+    progress.moved(b"2", [KEPT, ShardMove(is_replaced=True)], "rollback")
+    assert [dict(shard.discarded) for shard in progress.shards] == [{"rejected": 8}, {"rollback": 11}]
+    assert (progress.merged, progress.unmerged) == (0, 3)
 
 
 def test_contribution_without_tokens_settles_none():
-    progress = progress_of(lambda: 7, settled=7)
-    progress.rebased(b"b", Included(progress.contribution(), [0]), is_rejected=True)
+    progress = progress_of(lambda: 7)
+    progress.resume([7], None)
+    merge(progress, b"b", progress.contribution(), [0], is_rejected=True)
     assert (progress.merged, progress.discarded, progress.unmerged) == (7, {}, 0)
 
 
@@ -144,10 +235,21 @@ def test_progress_is_closed_only_once_every_shard_is_and_the_weights_then_add_up
     for shard in range(4):
         assert not progress.is_closed
         pending = progress.contribution(precision=Precision.EXACT)
-        weights.append(progress.weight_of(pending, [shard]))
-        progress.rebased(b"b", Included(pending, [shard]))
+        weights.append(pending.weight_in([shard], [each.partitions for each in progress.shards]))
+        merge(progress, b"b", pending, [shard])
     assert progress.is_closed
     assert weights == [5, 6, 6, 6]
+
+
+def test_closing_merge_gets_the_steps_since_a_start():
+    trained = 8
+    progress = progress_of(lambda: trained)
+    progress.resume([0], open_round=b"0")
+    progress.inherit(progress.completed_slot(snapshot="weights"))
+    progress.offer_prepared(b"0", is_closing=True)
+    assert not progress.pending
+    progress.offer_prepared(b"0", is_closing=False)
+    assert progress.pending[b"0"].values == "weights"
 
 
 def test_refusal_is_suspected_after_each_series_of_missed_merges_of_one_shard():
@@ -161,12 +263,12 @@ def test_refusal_is_suspected_after_each_series_of_missed_merges_of_one_shard():
 
 
 def handover_with_a_merged_shard_encoded_again():
-    progress = UnmergedProgress(lambda: 8, based_on=b"0", shards=[(0,), (1,)], settled=[0, 0])
+    progress = progress_of(lambda: 8, rotation=2)
     pending = progress.contribution()
     pending.sent.update({0: "first", 1: "second"})
     progress.set_aside(pending, [])
-    progress.rebased(b"1", Included(pending, (0,)))
-    progress.offer_set_aside(b"1")
+    merge(progress, b"1", pending, [0])
+    progress.offer_prepared(b"1", is_closing=False)
     progress.pending[b"1"].sent[0] = "again"
     return progress
 
@@ -174,14 +276,13 @@ def handover_with_a_merged_shard_encoded_again():
 def test_a_handover_ends_although_an_abandoned_round_has_encoded_a_merged_shard_again():
     progress = handover_with_a_merged_shard_encoded_again()
     progress.rounds_ended()
-    progress.offer_set_aside(b"2")
-    progress.rebased(b"3", Included(progress.pending[b"2"], (1,)))
+    progress.offer_prepared(b"2", is_closing=False)
+    merge(progress, b"3", progress.pending[b"2"], [1])
     assert progress.is_set_aside_spent
 
 
 def test_a_merged_shard_of_a_handover_is_encoded_again_after_a_combination():
     progress = handover_with_a_merged_shard_encoded_again()
-    progress.rebased(b"combination")
-    progress.rounds_ended()
-    progress.offer_set_aside(b"combination")
+    progress.moved(b"combination", [KEPT, KEPT], "behind")
+    progress.offer_prepared(b"combination", is_closing=False)
     assert progress.pending[b"combination"].sent == {1: "second"}

@@ -21,7 +21,7 @@ from gossamer.gossip.merge.rules.work import (
     with_tokens,
 )
 from gossamer.gossip.messages import BlobRef
-from gossamer.node.weights.merging.adoption import continues, has_contributed
+from gossamer.node.weights.merging.adoption import continues, merged_tokens
 from tests.gossip.merge.world import CheapSigner, peer_named
 from tests.gossip.world import RUN
 
@@ -153,7 +153,7 @@ def test_a_refused_branch_does_not_reopen_a_finished_run():
 def test_dropping_a_members_branch_is_not_a_merge_of_its_contribution():
     before = combination(branch(BO, 30), branch(CY, 1))
     dropping = combination(branch(ADA, 100), MergeRound.after(before), "own")
-    assert not has_contributed(before, dropping, BO)
+    assert merged_tokens(before, dropping, BO) <= 0
 
 
 @pytest.mark.parametrize("is_proposer", [True, False])
@@ -161,10 +161,10 @@ def test_the_return_of_a_refused_branch_is_not_a_merge_of_a_contribution(is_prop
     before = combination(branch(ADA, 100), branch(CY, 1))
     sides = [MergeRound.after(before), branch(BO, 30)]
     reviving = combination(*(sides if is_proposer else reversed(sides)))
-    assert not has_contributed(before, reviving, BO)
+    assert merged_tokens(before, reviving, BO) <= 0
 
 
 def test_a_branch_that_continues_the_head_may_have_a_contribution():
     before = combination(branch(ADA, 100), branch(CY, 1))
     later = replace(branch(BO, 0), work=tuple(with_tokens(before.work, {BO: 30})))
-    assert has_contributed(before, combination(MergeRound.after(before), later), BO)
+    assert merged_tokens(before, combination(MergeRound.after(before), later), BO) > 0

@@ -59,9 +59,7 @@ def test_ordinary_stop_waits_for_a_short_merge() -> None:
     assert simulate(script, spec=EXCHANGING) == []
 
 
-def test_node_stopped_during_a_long_merge_resumes_from_the_average() -> None:
-    """This is why a hand-over waits: otherwise the progress made since the contribution is lost."""
-
+def test_node_stopped_during_a_long_merge_keeps_the_steps_after_its_restart() -> None:
     async def script(world: World) -> None:
         await world.start_all()
         node = await wait_until_merging(world, 1)
@@ -77,7 +75,8 @@ def test_node_stopped_during_a_long_merge_resumes_from_the_average() -> None:
         with trio.fail_after(60):
             while restarted.mode.merges.last is None or restarted.mode.merges.last.height < merge_height:
                 await trio.sleep(0.1)
-        assert restarted.mode.merge_host.progress.settled > node.mode.trainer.tokens
+        progress = restarted.mode.merge_host.progress
+        assert progress.merged == progress.settled == node.mode.trainer.tokens < restarted.mode.trainer.tokens
 
     assert simulate(script, spec=EXCHANGING) == []
 

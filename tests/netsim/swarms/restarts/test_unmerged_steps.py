@@ -8,7 +8,6 @@ import trio
 from gossamer.netsim.checkers.base import Hook
 from gossamer.netsim.world.forgery import override
 from gossamer.netsim.world.trainer import trainer_of
-from gossamer.node.weights.merging import saved_contributions
 from tests.netsim.marked_swarm import FOUR_SHARDS, simulate_marked
 from tests.sim.departures import until
 
@@ -287,9 +286,7 @@ def test_steps_after_a_restart_survive_two_merges_that_are_newer_than_the_checkp
     simulate_marked(script, step_s=(1.0, 1.0), is_large=is_large)
 
 
-def test_steps_survive_two_restarts_before_a_large_contribution_is_merged(monkeypatch):
-    monkeypatch.setattr(saved_contributions, "INLINE_CONTRIBUTION_BYTES_MAX", 0)
-
+def test_steps_survive_two_restarts_before_a_large_contribution_is_merged():
     async def script(swarm):
         world = swarm.world
         mode = swarm.node(0).mode
