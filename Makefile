@@ -2,7 +2,7 @@
 SHELL := /bin/bash
 .SHELLFLAGS := -euo pipefail -c
 .DELETE_ON_ERROR:
-.PHONY: install wheels demo docs test test-system test-slow test-gpu test-windows test-cpus test-lowest test-newest test-transformers check unit system stand-in bench experiments one-byte-learning one-byte-tuning quality worth campaign homes clean
+.PHONY: install wheels demo docs test test-system test-slow test-gpu test-windows test-cpus test-lowest test-newest test-transformers check unit system stand-in bench experiments one-byte-tuning worth campaign homes clean
 
 # Without cached bytecode, every test process would compile all test files and parts of transformers again.
 unexport PYTHONDONTWRITEBYTECODE
@@ -119,9 +119,6 @@ bench: $(READY)  ## the speed of single components; gossipy calibrates the speed
 experiments: $(READY)  ## run the full experiments and write the tables and plots of docs/RESEARCH.md
 	$(BIN)/python -m benchmarks.sim.experiments
 
-one-byte-learning: $(READY)  ## one byte per probe against fp32 MeZO on text, four nodes against one; resumable
-	$(BIN)/python -m benchmarks.one_byte.learning
-
 one-byte-tuning: $(READY)  ## one-byte adapters against LoRA, MeZO and merges on slow links; resumable. Options: ARGS=--help
 	for table in alone swarm links; do $(BIN)/python -m benchmarks.one_byte.fine_tuning $$table $(ARGS); done
 
@@ -130,9 +127,6 @@ campaign: $(READY)  ## 200 simulated swarms with random faults, and ten weeks of
 	$(BIN)/python -m benchmarks.endurance.campaign --scenario adaptive-swarm-test
 	$(BIN)/python -m benchmarks.endurance.week
 
-quality: $(READY)  ## compare each method with data-parallel training over home links; resumable
-	$(BIN)/python -m benchmarks.quality.methods
-
 worth: $(READY)  ## how many tuned machines a swarm is worth; resumable. Options: ARGS=--help
 	$(BIN)/python -m benchmarks.quality.worth $(ARGS)
 
@@ -140,7 +134,7 @@ homes: $(READY)  ## three homes behind NAT routers fine-tune a model, in network
 	$(BIN)/python -m benchmarks.homes.walkthrough $(ARGS)
 
 clean:
-	rm -rf $(VENV) .venv-lowest .venv-newest .venv-transformers .venv-windows .venv-docs $(WHEELS_VENV) build dist site demo swarm one-byte-learning *.egg-info .pytest_cache .mypy_cache .ruff_cache .import_linter_cache .hypothesis
+	rm -rf $(VENV) .venv-lowest .venv-newest .venv-transformers .venv-windows .venv-docs $(WHEELS_VENV) build dist site demo swarm *.egg-info .pytest_cache .mypy_cache .ruff_cache .import_linter_cache .hypothesis
 
 $(DOCS_VENV)/.ready: pyproject.toml constraints.txt
 	test -x $(DOCS_VENV)/bin/python || $(PYTHON) -m venv $(DOCS_VENV)

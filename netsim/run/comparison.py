@@ -20,7 +20,7 @@ from torch import Tensor
 from gossamer.common.errors import GossamerError
 from gossamer.gossip.blobs.manifests import manifest_of, path_of
 from gossamer.gossip.messages import BlobRef
-from gossamer.netsim.run.trained_swarm import LinkSpec, MeasuredTrainer, train_swarm
+from gossamer.netsim.run.trained_swarm import LinkSpec, train_swarm
 from gossamer.netsim.run.worth import Worth, descend, with_learning_rate, worth_of
 from gossamer.netsim.world.signer import machine_peer
 from gossamer.node.base.base import pack_model, spec_based_on, start_ref
@@ -30,6 +30,7 @@ from gossamer.node.home.folder import Home
 from gossamer.training.codecs.plain import FP32
 from gossamer.training.data.loading.location import DataLocation
 from gossamer.training.inner.tasks import load_data
+from gossamer.training.inner.trainer import Trainer
 from gossamer.training.models.pretrained import Pretrained
 from gossamer.training.spec.models import HuggingFaceSpec
 from gossamer.training.spec.run_spec import RunSpec, run_id
@@ -273,12 +274,12 @@ class Comparison:
             self._local_step_times[work] = _measured_s(self.trainer(self.with_pinned_model(spec), 0))
         return self._local_step_times[work]
 
-    def trainer(self, spec: RunSpec, number: int | None) -> MeasuredTrainer:
+    def trainer(self, spec: RunSpec, number: int | None) -> Trainer:
         """Return the trainer of node ``number`` on its part of the data, or for None, one on all of the data."""
         setup, peer = self._setup, machine_peer(self._setup.seed, number or 0)
         data = load_data(spec, setup.data)
         part = None if number is None else (number + 1, setup.nodes)
-        trainer = MeasuredTrainer.build(
+        trainer = Trainer.build(
             spec,
             data,
             device="cpu",
@@ -332,7 +333,7 @@ def _work_of(spec: RunSpec) -> tuple[object, ...]:
     return msgspec.structs.replace(spec.train, steps=1), type(spec.optimizer)
 
 
-def _measured_s(trainer: MeasuredTrainer) -> float:
+def _measured_s(trainer: Trainer) -> float:
     """Measure the step time on this machine, after one warm-up step."""
     trainer.run_slice(1)
     began_s = time.perf_counter()

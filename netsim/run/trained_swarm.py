@@ -19,9 +19,7 @@ from gossamer.netsim.world.disk import SimDisk
 from gossamer.netsim.world.network import LinkModel, open_sim_network
 from gossamer.netsim.world.world import SimMachine, World
 from gossamer.node.costs import Costs
-from gossamer.node.state.checkpoints import Checkpoints
 from gossamer.node.weights.mode import WeightsNode
-from gossamer.training.inner.learner import SliceReport
 from gossamer.training.inner.trainer import Trainer
 from gossamer.training.spec.run_spec import RunSpec
 
@@ -32,31 +30,12 @@ ASSEMBLY_S_MAX, ASSEMBLY_POLL_S = 60.0, 0.1
 """Training starts once all members see each other, or after ASSEMBLY_S_MAX."""
 
 
-class MeasuredTrainer(Trainer):
-    """The production trainer, with a copy of its final local weights."""
-
-    final_local_weights: torch.Tensor | None = None
-    """The weights after the last step and before the last merge."""
-
-    def run_slice(self, steps: int) -> SliceReport:
-        report = super().run_slice(steps)
-        if self.step == self.spec.train.steps:
-            self.final_local_weights = self.read()
-        return report
-
-
 @dataclass(frozen=True, slots=True)
 class LinkSpec:
     """Each machine's network link, with equal bandwidth up and down."""
 
     bytes_per_s: float
     latency_s: float
-
-
-@dataclass(frozen=True, slots=True)
-class StartCheckpoint:
-    step: int
-    state: bytes
 
 
 @dataclass(frozen=True, slots=True)
@@ -98,12 +77,11 @@ class _Hooks:
 
 def train_swarm(
     spec: RunSpec,
-    trainers: Sequence[MeasuredTrainer],
+    trainers: Sequence[Trainer],
     link: LinkSpec,
     *,
     seed: int,
     step_s: float | Sequence[float],
-    start: StartCheckpoint | None = None,
     progress: Callable[[int], None] = lambda steps: None,
     script: Script | None = None,
     model_values: int = 0,
@@ -116,25 +94,20 @@ def train_swarm(
     steps_s = step_s if isinstance(step_s, Sequence) else [step_s] * len(trainers)
     with deterministic_scheduling(seed):
         hooks = _Hooks(progress, script)
-        return trio.run(_train, spec, trainers, link, seed, steps_s, start, scale, hooks, clock=SimClock())
+        return trio.run(_train, spec, trainers, link, seed, steps_s, scale, hooks, clock=SimClock())
 
 
 async def _train(
     spec: RunSpec,
-    trainers: Sequence[MeasuredTrainer],
+    trainers: Sequence[Trainer],
     link: LinkSpec,
     seed: int,
     steps_s: Sequence[float],
-    start: StartCheckpoint | None,
     scale: Scale,
     hooks: _Hooks,
 ) -> SwarmResult:
-    def learner(machine: SimMachine) -> MeasuredTrainer:
-        trainer = trainers[machine.number]
-        if start is not None:
-            # Load the shared starting point, so that the first merge is relative to it.
-            trainer.load(start.state)
-        return trainer
+    def learner(machine: SimMachine) -> Trainer:
+        return trainers[machine.number]
 
     async with (
         open_sim_network(random.Random(seed), link=LinkModel(latency_s=link.latency_s)) as network,
@@ -153,8 +126,6 @@ async def _train(
             network.set_bandwidth(
                 machine.peer, up_bytes_per_s=link.bytes_per_s, down_bytes_per_s=link.bytes_per_s
             )
-            if start is not None:
-                await Checkpoints(machine.disk).save(start.step, start.state)
         if hooks.script is not None:
             hooks.script.prepare(world)
         result = await _run_to_end(world, trainers, timeout_s, hooks)
@@ -163,7 +134,7 @@ async def _train(
 
 
 async def _run_to_end(
-    world: World, trainers: Sequence[MeasuredTrainer], timeout_s: float, hooks: _Hooks
+    world: World, trainers: Sequence[Trainer], timeout_s: float, hooks: _Hooks
 ) -> SwarmResult:
     everyone, progress = await _assemble(world), hooks.progress
     honest = [machine for machine in world.machines if machine.honest]

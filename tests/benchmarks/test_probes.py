@@ -30,12 +30,12 @@ def probe(value):
 PRINT_KEYS = """
 from msgspec.structs import replace
 from benchmarks.endurance import campaign
-from benchmarks.quality import methods as quality
+from benchmarks.quality.worth import rows, swarms, workloads
 scenario = campaign.load_scenario(campaign.SCENARIO)
 # The probe's faults and merges with one job, and with fewer steps between them.
 scenario = replace(scenario, jobs=scenario.jobs[:1], machines=replace(scenario.machines, step_s=6.0))
 print(campaign.keys_of(scenario, [0])[0])
-print(quality.digest(quality.trial_of(quality.TABLES[0], quality.BEST_MUON, 1), "swarm"))
+print(swarms._probe_digest(rows.Row(workload=workloads.SCRATCH, variant="", title="")).hex())
 """
 SHORTER_PROBE = """
 PROBE_S = 480.0
@@ -43,13 +43,6 @@ PROBE_MERGES = 4
 PROBE_FAULTS = tuple(fault for fault in PROBE_FAULTS if fault.at_s < 200)
 """
 """It keeps a pause, a departure and a crash."""
-PRINT_OTHER_KEYS = """
-from benchmarks.one_byte import learning as one_byte_learning
-from benchmarks.quality.worth import rows, swarms, workloads
-from benchmarks.stored_results import probe_digest
-print(swarms._probe_digest(rows.Row(workload=workloads.SCRATCH, variant="", title="")).hex())
-print(probe_digest(one_byte_learning.probe_tuning, "bytes", 4).hex())
-"""
 
 
 def printed(program, *folders, **environment):
@@ -111,7 +104,7 @@ def test_real_keys_survive_a_refactoring_and_change_with_protocol_and_optimizer(
         tmp_path / "gossamer/gossip/membership/members.py",
         tmp_path / "gossamer/training/inner/muon.py",
     )
-    campaign_key, quality_key = printed(PRINT_KEYS, tmp_path)
+    campaign_key, worth_key = printed(PRINT_KEYS, tmp_path)
 
     substitute(members, r"\bSUSPECT_S_MIN\b", "SUSPICION_S_MIN")
     substitute(muon, r"\Z", "# A comment.\n")
@@ -120,16 +113,10 @@ def test_real_keys_survive_a_refactoring_and_change_with_protocol_and_optimizer(
     substitute(members, r"(?m)^(SUSPICION_S_MIN = .*)", r"\1 + 5")
     after_protocol_change = printed(PRINT_KEYS, tmp_path, ATEN_CPU_CAPABILITY="default")
     assert after_protocol_change[0] != campaign_key
-    assert after_protocol_change[1] == quality_key
+    assert after_protocol_change[1] == worth_key
 
     substitute(members, r"(?m)^(SUSPICION_S_MIN = .*)", r"\1 - 5")
     substitute(muon, r"(?m)^(ITERATIONS = .*)", r"\1 - 1")
     after_optimizer_change = printed(PRINT_KEYS, tmp_path, ATEN_CPU_CAPABILITY="default")
     assert after_optimizer_change[0] == campaign_key
-    assert after_optimizer_change[1] != quality_key
-
-
-def test_probes_of_the_other_benchmarks_are_repeatable():
-    keys = printed(PRINT_OTHER_KEYS, ROOT)
-    assert len(set(keys)) == 2
-    assert printed(PRINT_OTHER_KEYS, ROOT) == keys
+    assert after_optimizer_change[1] != worth_key

@@ -8,7 +8,6 @@ import pytest
 import torch
 import transformers
 
-from benchmarks.quality.spec import base_spec, muon_recipe
 from benchmarks.quality.untrained_model import TINY, model_folder
 from benchmarks.quality.worth import __main__ as command
 from benchmarks.quality.worth import baselines, gpu_spec, rows, swarms, workloads
@@ -23,9 +22,18 @@ from gossamer.training.inner.language_task import LanguageTask
 from gossamer.training.models.adapters.lora import add_adapters
 from gossamer.training.models.forward.packed_inputs import PackedInputs, take_packed_inputs
 from gossamer.training.spec.models import HuggingFaceSpec, LoraSpec
+from gossamer.training.spec.run_spec import parse_run_spec
 from tests.netsim.world.text_runs import small_corpus
 
 ROW = {row.name: row for row in ROWS}
+MERGING_ONCE = """
+name = "worth"
+init = "shared"
+merge.wait_s_max = 20
+schedule.preset = "every"
+exchange.every_steps = 15
+outer = { kind = "nesterov", wire = "nf2" }
+"""
 
 
 @pytest.fixture
@@ -125,7 +133,7 @@ def test_scaled_merges_cross_the_simulated_network(monkeypatch):
     monkeypatch.setattr(workloads, "_standard_library", lambda: corpus)
     tiny = replace(miniature(SCRATCH), steps=8)
     row = Row(workload=tiny, variant="", title="", speeds=(1.0, 1.0))
-    one_merge = workloads.sized(base_spec(steps=8, seed=1, changes=muon_recipe()), tiny, steps=8, seed=1)
+    one_merge = workloads.sized(parse_run_spec(MERGING_ONCE), tiny, steps=8, seed=1)
     plain, scaled = (swarms.train(replace(row, merged_values=values), one_merge) for values in (0, 10**7))
     assert scaled.loss == plain.loss
     # Each of two members sends half of its pseudo-gradient and half of the update.

@@ -15,7 +15,6 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from safetensors.torch import save
 from torch import Tensor, nn
 
-from benchmarks.one_byte.synthetic_learner import SyntheticTask
 from gossamer.gossip.probes.batches import (
     InvalidBatch,
     OfferOutcome,
@@ -31,6 +30,7 @@ from gossamer.training.one_byte.learner import OneByteLearner, ProbeRun
 from gossamer.training.spec.run_spec import RunSpec, load_run_spec, parse_run_spec, run_id, spec_as_toml
 from gossamer.training.spec.sections import OneByteSpec
 from tests.interop import plain
+from tests.training.one_byte.synthetic_learner import SyntheticTask
 
 ROOT = Path(__file__).parents[2]
 PROTOCOL = (ROOT / "docs" / "PROTOCOL.md").read_text()

@@ -14,7 +14,7 @@ import trio
 from torch import Tensor
 
 from benchmarks.one_byte.fine_tuning.data import KINDS, data_file
-from benchmarks.quality.lockstep import with_overrides
+from benchmarks.quality.trials import with_overrides
 from gossamer.node.base.base import model_from_hub, spec_based_on
 from gossamer.node.base.execution_plan import plan_execution
 from gossamer.node.home.config import NodeConfig

@@ -15,11 +15,11 @@ from msgspec import UNSET
 
 from benchmarks.quality.faulty.cases import Case
 from benchmarks.quality.faulty.texts import texts
-from benchmarks.quality.lockstep import with_overrides
+from benchmarks.quality.trials import with_overrides
 from benchmarks.quality.worth.rows import Row
 from benchmarks.quality.worth.workloads import CODE_14M, task_of, trainer_of
-from gossamer.netsim.run.trained_swarm import MeasuredTrainer
 from gossamer.netsim.world.signer import machine_peer
+from gossamer.training.inner.trainer import Trainer
 from gossamer.training.spec.defaults import default_run, for_strangers
 from gossamer.training.spec.pretraining import pretraining_outer
 from gossamer.training.spec.run_spec import RunSpec
@@ -48,7 +48,7 @@ def spec_of(model: Model, case: Case, seed: int) -> RunSpec:
     return for_strangers(spec) if case.rules == "public" else spec
 
 
-def trainer_for(model: Model, case: Case, spec: RunSpec, number: int) -> MeasuredTrainer:
+def trainer_for(model: Model, case: Case, spec: RunSpec, number: int) -> Trainer:
     """Return the trainer of member ``number``. The faulty members come last, and read no part of the honest ones'."""
     is_faulty = number >= case.honest
     reader = machine_peer(spec.seed, case.honest if is_faulty and case.share_batches else number)
@@ -67,7 +67,7 @@ def trainer_for(model: Model, case: Case, spec: RunSpec, number: int) -> Measure
         corpus = replace(corpus, train=np.frombuffer(_garbage(garbage), np.uint8))
     elif case.texts:
         corpus = replace(texts()[case.texts[number]], held_out=_held_out_of(case.texts))
-    return MeasuredTrainer.build(spec, corpus, run=b"%d" % spec.seed, peer=reader, device="cpu")
+    return Trainer.build(spec, corpus, run=b"%d" % spec.seed, peer=reader, device="cpu")
 
 
 def _held_out_of(kinds: tuple[str, ...]) -> np.ndarray:

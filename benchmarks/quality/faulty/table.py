@@ -31,8 +31,7 @@ from blake3 import blake3
 from benchmarks.quality.faulty.cases import CASES, PUBLISHED, Case
 from benchmarks.quality.faulty.models import MODELS, Model, spec_of
 from benchmarks.quality.faulty.swarms import Outcome, train
-from benchmarks.quality.lockstep import with_overrides
-from benchmarks.quality.methods import set_up_process
+from benchmarks.quality.trials import set_up_process, with_overrides
 from benchmarks.sim.experiments import replace_section
 from benchmarks.stored_results import ResultStore, StoredRow, probe_digest
 from gossamer.training.spec.recipe_rules import LATEST

@@ -21,11 +21,11 @@ from msgspec.structs import replace
 from benchmarks.memory.models import MODELS, continued_pretraining_spec, workload_for
 from benchmarks.merge.real_size.cases import ONE_EPOCH
 from benchmarks.quality.language.job import Job
-from benchmarks.quality.lockstep import with_overrides
 from benchmarks.quality.pretraining.replay import Replay
 from benchmarks.quality.pretraining.rows import stored_cycle
 from benchmarks.quality.pretraining.swarms import Member, Swarm
 from benchmarks.quality.pretraining.timing import Cycle
+from benchmarks.quality.trials import with_overrides
 from benchmarks.quality.worth.__main__ import set_up_trials
 from benchmarks.quality.worth.store import Outcome, Trials
 from benchmarks.sim.experiments import as_markdown

@@ -13,10 +13,10 @@ from functools import cache
 from blake3 import blake3
 from torch import Tensor
 
-from benchmarks.quality.lockstep import with_overrides
 from benchmarks.quality.pretraining import workload
 from benchmarks.quality.pretraining.swarms import written_spec
 from benchmarks.quality.pretraining.workload import TINY, Llama, code_for
+from benchmarks.quality.trials import with_overrides
 from benchmarks.quality.worth.store import Outcome, Trials
 from benchmarks.quality.worth.workloads import WorthTrainer
 from gossamer.netsim.run.worth import descend, with_learning_rate

@@ -10,8 +10,8 @@ from msgspec import UNSET
 from msgspec.structs import replace
 
 from benchmarks.merge.real_size.cases import MILLIONS, Case
-from benchmarks.quality.lockstep import with_overrides
 from benchmarks.quality.pretraining.workload import HELD_OUT_BYTES, TINY, Llama, code_for
+from benchmarks.quality.trials import with_overrides
 from gossamer.node.home.config import NodeConfig
 from gossamer.node.planning.new_run import plan_run
 from gossamer.node.planning.request import RunRequest

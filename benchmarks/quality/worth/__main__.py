@@ -18,7 +18,7 @@ from pathlib import Path
 
 import torch
 
-from benchmarks.quality.methods import set_up_process
+from benchmarks.quality.trials import set_up_process
 from benchmarks.quality.worth import swarms
 from benchmarks.quality.worth.baselines import Rival
 from benchmarks.quality.worth.report import RowResult, rival_table, worth_table

@@ -9,7 +9,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, replace
 from functools import partial
 
-from benchmarks.quality.lockstep import with_overrides
+from benchmarks.quality.trials import with_overrides
 from benchmarks.quality.worth.rows import Row
 from benchmarks.quality.worth.store import Outcome, Trials, trial_key
 from benchmarks.quality.worth.workloads import Workload, miniature, miniature_spec, task_of, trainer_of

@@ -9,7 +9,7 @@ from functools import cache
 from pathlib import Path
 from unittest import mock
 
-from benchmarks.quality.lockstep import with_overrides
+from benchmarks.quality.trials import with_overrides
 from benchmarks.quality.worth.workloads import HELD_OUT_BYTES, Workload, base_folder, data_path
 from gossamer.cli.common import CommandContext
 from gossamer.cli.main import main

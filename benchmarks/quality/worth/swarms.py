@@ -7,8 +7,7 @@ from functools import partial
 
 import msgspec
 
-from benchmarks.quality.lockstep import with_overrides
-from benchmarks.quality.trials import LATENCY_S, LINK_BITS_PER_S
+from benchmarks.quality.trials import LATENCY_S, LINK_BITS_PER_S, with_overrides
 from benchmarks.quality.worth.rows import Row
 from benchmarks.quality.worth.store import Outcome, Trials, trial_key
 from benchmarks.quality.worth.workloads import miniature, miniature_spec, task_of, trainer_of

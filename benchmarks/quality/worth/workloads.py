@@ -16,17 +16,17 @@ from msgspec import UNSET
 from torch import Tensor
 
 from benchmarks.quality import package_questions, python_questions
-from benchmarks.quality.lockstep import with_overrides
+from benchmarks.quality.trials import with_overrides
 from benchmarks.quality.untrained_model import TINY, model_folder
 from benchmarks.quality.worth.fast_decoder import use_fast_decoder
 from benchmarks.quality.worth.reduced_task import ReducedTask
-from gossamer.netsim.run.trained_swarm import MeasuredTrainer
 from gossamer.node.base.base import model_from_hub, spec_based_on
 from gossamer.training.data.batches.corpus import Corpus
 from gossamer.training.data.batches.windows import IGNORE_INDEX
 from gossamer.training.data.loading.location import DataLocation
 from gossamer.training.inner.language_task import LanguageTask
 from gossamer.training.inner.tasks import Task, TaskData, build_task, init_generator
+from gossamer.training.inner.trainer import Trainer
 from gossamer.training.models import huggingface
 from gossamer.training.models.pretrained import Pretrained
 from gossamer.training.spec.models import GptSpec, HuggingFaceSpec, LoraSpec
@@ -160,7 +160,7 @@ def sized(recipe: RunSpec, workload: Workload, *, steps: int, seed: int) -> RunS
     return with_overrides(msgspec.structs.replace(recipe, model=workload.model, seed=seed), sizes)
 
 
-class WorthTrainer(MeasuredTrainer):
+class WorthTrainer(Trainer):
     """The production trainer, evaluated on a fixed sample of the held-out data."""
 
     evaluated_bytes: int

@@ -8,7 +8,6 @@ from collections.abc import AsyncIterator
 
 import trio
 
-from benchmarks.one_byte.synthetic_learner import synthetic_learner
 from gossamer.common.limits import DEFAULT_LIMITS, Limits
 from gossamer.netsim.world.network import open_sim_network
 from gossamer.netsim.world.world import SimMachine, World
@@ -16,6 +15,7 @@ from gossamer.node.node import Node
 from gossamer.node.one_byte.mode import OneByteMode
 from gossamer.training.one_byte.learner import OneByteLearner
 from gossamer.training.spec.run_spec import RunSpec, parse_run_spec, run_id, spec_as_toml
+from tests.training.one_byte.synthetic_learner import synthetic_learner
 
 SPEC = parse_run_spec("""
 name = "one-byte-world"

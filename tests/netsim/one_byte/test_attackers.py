@@ -14,7 +14,6 @@ from collections.abc import AsyncIterator
 import pytest
 import trio
 
-from benchmarks.one_byte.synthetic_learner import synthetic_learner
 from gossamer.netsim.world.determinism import SimClock
 from gossamer.netsim.world.network import open_sim_network
 from gossamer.netsim.world.world import World, ed25519_signer
@@ -25,6 +24,7 @@ from gossamer.node.one_byte.mode import FINISH_S, OneByteMode
 from gossamer.training.spec.run_spec import parse_run_spec, run_id
 from tests.conftest import LogEntries, deterministic_run
 from tests.netsim.one_byte.attackers import PROBE_ATTACKERS
+from tests.training.one_byte.synthetic_learner import synthetic_learner
 
 HONEST = 4
 STEPS = 200

@@ -10,7 +10,6 @@ from typing import Any
 import pytest
 import trio
 
-from benchmarks.one_byte.synthetic_learner import synthetic_learner
 from gossamer.common.errors import TransportError
 from gossamer.common.limits import Limits
 from gossamer.gossip.probes.archive import OWN
@@ -25,6 +24,7 @@ from gossamer.training.one_byte.learner import ProbeRun
 from gossamer.training.spec.run_spec import RunSpec, parse_run_spec, run_id, spec_as_toml
 from tests.netsim.one_byte.swarms import SNAPPING, SPEC, all_finish, nodes, world
 from tests.node.peers.simulated_rendezvous import rendezvous_on
+from tests.training.one_byte.synthetic_learner import synthetic_learner
 
 BRIEF_STEPS = 100
 BRIEF = parse_run_spec(

@@ -7,13 +7,13 @@ import random
 import msgspec
 import pytest
 
-from benchmarks.one_byte.synthetic_learner import SyntheticTask
 from gossamer.common.errors import PeerUnreachable
 from gossamer.netsim.plan.registry import ScenarioError, builtin_names, load_scenario, small_form
 from gossamer.netsim.world.network import open_sim_network
 from gossamer.p2p.identity.keys import Identity
 from gossamer.p2p.transport import PeerInfo
 from gossamer.training.inner.tasks import TaskError
+from tests.training.one_byte.synthetic_learner import SyntheticTask
 
 
 async def test_dialling_a_missing_or_wrong_address(autojump_clock: object) -> None:

@@ -9,7 +9,6 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from benchmarks.one_byte.synthetic_learner import synthetic_learner
 from gossamer.gossip.probes.batches import InvalidBatch, ProbeBatch
 from gossamer.gossip.probes.logs import ProbeLogs
 from gossamer.gossip.probes.messages import SettledLog, Settlement
@@ -18,6 +17,7 @@ from gossamer.training.inner.trainer import CheckpointError
 from gossamer.training.one_byte.learner import ProbeRun
 from gossamer.training.spec.run_spec import parse_run_spec
 from tests.gossip.probes.signed_logs import RUN, Made, histories, logs, signed, what_counts
+from tests.training.one_byte.synthetic_learner import synthetic_learner
 
 SPEC = parse_run_spec('name = "applied"\ninit = "shared"\n[one_byte]\nstep_size = 1e-2\nhalvings = [5, 9]\n')
 

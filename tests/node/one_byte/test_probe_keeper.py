@@ -9,7 +9,6 @@ from typing import Any
 import pytest
 import trio
 
-from benchmarks.one_byte.synthetic_learner import synthetic_learner
 from gossamer.gossip.blobs.store import BlobStore
 from gossamer.gossip.membership.messages import Certificate, ProbeSnapshot
 from gossamer.gossip.messages import BlobRef
@@ -29,6 +28,7 @@ from gossamer.node.one_byte.snapshots import CertifiedSnapshot
 from gossamer.node.runtime import Runtime
 from gossamer.node.state.checkpoints import Checkpoints
 from gossamer.training.spec.run_spec import parse_run_spec, run_id
+from tests.training.one_byte.synthetic_learner import synthetic_learner
 
 SPEC = parse_run_spec('name = "kept"\ninit = "shared"\n[one_byte]\nstep_size = 1e-3\n')
 RUN = run_id(SPEC)

@@ -10,7 +10,6 @@ from unittest.mock import MagicMock, Mock
 import pytest
 import trio
 
-from benchmarks.one_byte.synthetic_learner import synthetic_learner
 from gossamer.cli.exit_codes import ExitCode
 from gossamer.cli.views.top import TopHistory, snapshot_line
 from gossamer.common.errors import GossamerError
@@ -35,6 +34,7 @@ from gossamer.p2p.identity.keys import Identity
 from gossamer.training.spec.run_spec import RunSpec, parse_run_spec, run_id
 from tests.cli import fake_node
 from tests.texts.commands import command_problem, commands_in
+from tests.training.one_byte.synthetic_learner import synthetic_learner
 
 Gossamer = Any
 

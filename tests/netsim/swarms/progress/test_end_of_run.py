@@ -9,12 +9,13 @@ import trio
 
 from gossamer.cli.main import main
 from gossamer.common.errors import GossamerError
-from gossamer.netsim.run.trained_swarm import LinkSpec, MeasuredTrainer, train_swarm
+from gossamer.netsim.run.trained_swarm import LinkSpec, train_swarm
 from gossamer.node.base.base import spec_based_on
 from gossamer.node.history.run_history import RunHistory
 from gossamer.node.history.training_record import training_record
 from gossamer.training.data.loading.location import DataLocation
 from gossamer.training.inner.language_task import LanguageTask
+from gossamer.training.inner.trainer import Trainer
 from gossamer.training.models.pretrained import Pretrained
 from gossamer.training.publish.model_card import BaseModel, ModelCard, write_card
 from gossamer.training.publish.model_folder import write_model
@@ -197,7 +198,7 @@ def test_export_knows_the_facts_of_a_fast_and_of_a_slow_member(tmp_path):
     def trainer_of(path):
         data, cpu = DataLocation(path, cache=path.with_suffix(".tokens")), torch.device("cpu")
         task = LanguageTask(spec, Pretrained.read(base), data, part=None, seed=b"", device=cpu, folder=base)
-        return MeasuredTrainer(spec, task, run=run_id(spec), peer=path.stem)
+        return Trainer(spec, task, run=run_id(spec), peer=path.stem)
 
     fast, slow = map(trainer_of, paths)
     result = train_swarm(spec, [fast, slow], LinkSpec(2.5e6, 0.02), seed=0, step_s=[0.4, 2.0])

@@ -1,1 +1,0 @@
-"""How many tuned machines four GRPO members are worth."""
