@@ -16,6 +16,7 @@ from gossamer.common.size_policy import UNSCALED, Scale
 from gossamer.netsim.scenario import WEIGHT_COPIES
 from gossamer.netsim.world.determinism import SimClock, deterministic_scheduling
 from gossamer.netsim.world.disk import SimDisk
+from gossamer.netsim.world.gathering import starting_together
 from gossamer.netsim.world.network import LinkModel, open_sim_network
 from gossamer.netsim.world.world import SimMachine, World
 from gossamer.node.costs import Costs
@@ -26,8 +27,6 @@ from gossamer.training.spec.run_spec import RunSpec
 STUCK_S, STUCK_STEPS, STUCK_PASSES = 600.0, 20, 20
 """A swarm is stuck after no progress for STUCK_S plus STUCK_STEPS steps plus STUCK_PASSES transfers of the weights."""
 DISK_BYTES_MIN = 1 << 30
-ASSEMBLY_S_MAX, ASSEMBLY_POLL_S = 60.0, 0.1
-"""Training starts once all members see each other, or after ASSEMBLY_S_MAX."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -136,7 +135,8 @@ async def _train(
 async def _run_to_end(
     world: World, trainers: Sequence[Trainer], timeout_s: float, hooks: _Hooks
 ) -> SwarmResult:
-    everyone, progress = await _assemble(world), hooks.progress
+    async with starting_together(world):
+        await world.start_all()
     honest = [machine for machine in world.machines if machine.honest]
     nodes = [machine.weights_node for machine in honest if machine.weights_node]
     began_s = trio.current_time()
@@ -144,20 +144,18 @@ async def _run_to_end(
     async with trio.open_nursery() as nursery:
 
         async def watch() -> None:
-            await _watch_until_stuck(nodes, traffic, timeout_s, progress)
+            await _watch_until_stuck(nodes, traffic, timeout_s, hooks.progress)
             nursery.cancel_scope.cancel()
 
         nursery.start_soon(watch)
         if hooks.script is not None:
             nursery.start_soon(hooks.script.run, world)
-        for node in everyone:
-            node.release_training()
         for node in nodes:
             await node.mode.wait_finished()
         nursery.cancel_scope.cancel()
     time_s = trio.current_time() - began_s
     traffic.sample()
-    progress(sum(node.step for node in nodes))
+    hooks.progress(sum(node.step for node in nodes))
     weights, merges, together = _majority_model(nodes)
     return SwarmResult(
         loss=trainers[0].evaluate(weights),
@@ -168,29 +166,6 @@ async def _run_to_end(
         weights=weights,
         together=together,
     )
-
-
-class _HoldTraining:
-    """An observer that keeps new nodes from training until they are released."""
-
-    def started(self, machine: SimMachine) -> None:
-        assert machine.node is not None
-        machine.node.hold_training()
-
-    def stopped(self, machine: SimMachine, how: str) -> None:
-        """Do nothing."""
-
-
-async def _assemble(world: World) -> list[WeightsNode]:
-    """Start the nodes with their training held, and wait until they have found each other."""
-    world.observers.append(hold := _HoldTraining())
-    await world.start_all()
-    world.observers.remove(hold)
-    nodes = [machine.weights_node for machine in world.machines if machine.weights_node]
-    with trio.move_on_after(ASSEMBLY_S_MAX):
-        while any(len(node.contact.swarm.alive()) < len(nodes) for node in nodes):  # noqa: ASYNC110 - no event
-            await trio.sleep(ASSEMBLY_POLL_S)
-    return nodes
 
 
 class _PeakTraffic:

@@ -15,6 +15,7 @@ from benchmarks.merge.crowd.history import History
 from benchmarks.merge.stand_in import MBIT, PROBLEM, VALUES, PooledQuadratic
 from gossamer.common.size_policy import Scale
 from gossamer.netsim.learners.quadratic import Quadratic
+from gossamer.netsim.world.gathering import starting_together
 from gossamer.netsim.world.network import LinkModel, Route, SimNetwork
 from gossamer.netsim.world.world import SimMachine, World
 from gossamer.node.costs import Costs
@@ -116,21 +117,11 @@ class Crowd:
         ).wait()
 
     async def _found(self, founders: list[SimMachine]) -> None:
-        """Start training once the founders know each other, as ``--wait-for`` does, so that all become voters."""
-        nodes = []
-        for machine in founders:
-            await self._join(machine)
-            assert machine.node is not None
-            machine.node.hold_training()
-            nodes.append(machine.node)
-            await trio.sleep(0.05)
-        for _ in range(GATHERING_S_MAX):
-            if all(len(node.contact.swarm.alive()) == len(nodes) for node in nodes):
-                break
-            await trio.sleep(1)
+        async with starting_together(self.world, timeout_s=GATHERING_S_MAX, poll_s=1.0):
+            for machine in founders:
+                await self._join(machine)
+                await trio.sleep(0.05)
         self._history.begin()
-        for node in nodes:
-            node.release_training()
 
     async def _arrive(self) -> None:
         await self._history.has_merged.wait()

@@ -22,6 +22,7 @@ from gossamer.gossip.messages import BlobRef
 from gossamer.netsim import checkers
 from gossamer.netsim.learners.quadratic import MUON_BYTES, Quadratic, quadratic_layout
 from gossamer.netsim.world.disk import SimDisk
+from gossamer.netsim.world.gathering import know_each_other, starting_together
 from gossamer.netsim.world.network import SimNetwork
 from gossamer.netsim.world.patching import replace_method
 from gossamer.netsim.world.world import SimMachine, World, current_machine_name
@@ -106,17 +107,16 @@ class Swarm:
 
     async def found(self, count: int) -> None:
         """Start ``count`` members together, age the run, and measure a rotation."""
-        nodes = []
-        for machine in self.machines[:count]:
-            await self.start(machine)
-            nodes.append(node := node_of(machine))
-            node.hold_training()
-            self._add_bypass(node)
-        self.nursery.start_soon(self._watch_swarm)
-        self.nursery.start_soon(self._watch_status)
-        await self.reach("the start", lambda: all(len(each.contact.swarm.alive()) == count for each in nodes))
-        for node in nodes:
-            node.release_training()
+        founders = self.machines[:count]
+        async with starting_together(self.world, timeout_s=SETUP_TIMEOUT_S, poll_s=SAMPLE_S):
+            for machine in founders:
+                await self.start(machine)
+                self._add_bypass(node_of(machine))
+            self.nursery.start_soon(self._watch_swarm)
+            self.nursery.start_soon(self._watch_status)
+        self.require(
+            know_each_other([node_of(each) for each in founders]), "the case never reached the start"
+        )
         await trio.sleep(2 * self.case.step_s)
         with self.bypassing_links():
             await self.merge(self.case.age)

@@ -11,6 +11,7 @@ import trio
 from torch import Tensor
 
 from gossamer.netsim.world.determinism import SimClock, deterministic_scheduling
+from gossamer.netsim.world.gathering import starting_together
 from gossamer.netsim.world.network import LinkModel, open_sim_network
 from gossamer.netsim.world.world import World, ed25519_signer
 from gossamer.node.costs import Costs
@@ -55,14 +56,9 @@ async def _train(spec: RunSpec, learners: Sequence[Any], bytes_per_s: float, ste
         for _ in learners:
             machine = world.add_machine(costs=Costs(step_s=step_s, evaluate_s=0.0))
             network.set_bandwidth(machine.peer, up_bytes_per_s=bytes_per_s, down_bytes_per_s=bytes_per_s)
-        world.observers.append(_Held())
-        nodes = await world.start_all()
-        with trio.move_on_after(ASSEMBLY_S_MAX):
-            while any(len(node.contact.swarm.alive()) < len(nodes) for node in nodes):  # noqa: ASYNC110
-                await trio.sleep(1.0)
+        async with starting_together(world, timeout_s=ASSEMBLY_S_MAX, poll_s=1.0):
+            nodes = await world.start_all()
         began_s = trio.current_time()
-        for node in nodes:
-            node.release_training()
         await _partition(world, spec.train.steps * step_s / 3)
         with trio.move_on_after(RUN_S_MAX) as waiting:
             for node in (*nodes, *nodes):  # A node that has finished may still receive what a later one made.
@@ -88,13 +84,3 @@ async def _partition(world: World, third_s: float) -> None:
     world.network.cut(peers[: len(peers) // 2], peers[len(peers) // 2 :])
     await trio.sleep(third_s)
     world.network.heal()
-
-
-class _Held:
-    """An observer that keeps nodes from training until they are released."""
-
-    def started(self, machine: Any) -> None:
-        machine.node.hold_training()
-
-    def stopped(self, machine: Any, how: str) -> None:
-        """Do nothing."""

@@ -17,7 +17,7 @@ import torch
 import trio
 
 from benchmarks.merge.real_size.cases import DOWN_MBIT
-from benchmarks.merge.real_size.swarm import node_of, until
+from benchmarks.merge.real_size.swarm import SAMPLE_S, node_of, until
 from benchmarks.merge.stand_in import MBIT, PROBLEM, PooledQuadratic
 from benchmarks.quality.pretraining.swarms import Member, Swarm
 from gossamer.common.size_policy import Scale
@@ -26,6 +26,7 @@ from gossamer.gossip.messages import BlobRef
 from gossamer.netsim.learners.quadratic import MUON_BYTES
 from gossamer.netsim.run.runner import simulating
 from gossamer.netsim.world.determinism import SimClock
+from gossamer.netsim.world.gathering import know_each_other, starting_together
 from gossamer.netsim.world.network import LinkModel, open_sim_network
 from gossamer.netsim.world.patching import replace_method
 from gossamer.netsim.world.world import SimMachine, World
@@ -151,13 +152,11 @@ class _Recorder:
         )
 
     async def _start_together(self) -> None:
-        count = len(self._swarm.members)
-        for member in range(count):
-            await self._start(member)
-            self._nodes[-1].hold_training()
-        await self._until(lambda: all(len(node.contact.swarm.alive()) == count for node in self._nodes))
-        for node in self._nodes:
-            node.release_training()
+        async with starting_together(self._world, timeout_s=TIMEOUT_S, poll_s=SAMPLE_S):
+            for member in range(len(self._swarm.members)):
+                await self._start(member)
+        if not know_each_other(self._nodes):
+            raise trio.TooSlowError
 
     async def _replace_last_member(self) -> float:
         """Return the time for which nobody trains in its place, when the next departure is due."""
