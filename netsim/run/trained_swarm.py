@@ -18,6 +18,14 @@ from gossamer.netsim.world.determinism import SimClock, deterministic_scheduling
 from gossamer.netsim.world.disk import SimDisk
 from gossamer.netsim.world.gathering import starting_together
 from gossamer.netsim.world.network import LinkModel, open_sim_network
+from gossamer.netsim.world.queries import (
+    global_weights_of,
+    height_of,
+    last_merge_of,
+    live_weights_of,
+    merge_count_of,
+    settled_tokens_of,
+)
 from gossamer.netsim.world.world import SimMachine, World
 from gossamer.node.costs import Costs
 from gossamer.node.weights.mode import WeightsNode
@@ -190,7 +198,7 @@ async def _watch_until_stuck(
         await trio.sleep(1.0)
         traffic.sample()
         before = reached
-        reached = sum(node.step for node in nodes), sum(node.mode.merges.count for node in nodes)
+        reached = sum(node.step for node in nodes), sum(merge_count_of(node) for node in nodes)
         progress(reached[0])
         if reached != before:
             progressed_s = trio.current_time()
@@ -200,13 +208,13 @@ def _majority_model(nodes: Sequence[WeightsNode]) -> tuple[torch.Tensor, int, bo
     """Return the most widely held model, its number of merges, and whether all nodes hold and contributed to it."""
     head, holders = Counter(node.mode.merge_host.head for node in nodes).most_common(1)[0]
     holder = next(node for node in nodes if node.mode.merge_host.head == head)
-    global_weights, last = holder.mode.merge_host.global_weights, holder.mode.merges.last
+    global_weights, last = global_weights_of(holder), last_merge_of(holder)
     if holder.spec.schedule.preset == "adaptive":
-        all_contributed = all(node.mode.merge_host.progress.settled for node in nodes)
+        all_contributed = all(settled_tokens_of(node) for node in nodes)
     else:
         all_contributed = last is not None and len(last.contributors) == len(nodes)
     return (
-        holder.mode.trainer.read() if global_weights is None else global_weights,
-        holder.mode.merger.head_height,
+        live_weights_of(holder) if global_weights is None else global_weights,
+        height_of(holder),
         holders == len(nodes) and all_contributed,
     )

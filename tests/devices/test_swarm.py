@@ -13,6 +13,7 @@ from gossamer.common.out_of_memory import OutOfMemory
 from gossamer.gossip.merge.rules import record
 from gossamer.netsim.world.determinism import SimClock, deterministic_scheduling
 from gossamer.netsim.world.network import LinkModel, open_sim_network
+from gossamer.netsim.world.queries import last_merge_of, merge_count_of
 from gossamer.netsim.world.world import World
 from gossamer.node.base.base import spec_based_on
 from gossamer.node.costs import Costs
@@ -53,7 +54,7 @@ async def simulate(run, device, out):
             world.add_machine(costs=Costs(step_s=20.0))
         first, second = await world.start_all()
         with trio.fail_after(3600):
-            while not second.checkpoints.step or not second.mode.merges.count:
+            while not second.checkpoints.step or not merge_count_of(second):
                 await trio.sleep(1)
             world.kill(1)
             await world.machines[1].ended.wait()
@@ -63,7 +64,7 @@ async def simulate(run, device, out):
         weights, others = [await node.mode.weights("anchor") for node in (first, second)]
         assert weights.hash == others.hash
         write_model(out, second.mode.trainer.learner.task, weights.tensors, merged=True, card=CARD)
-        last = first.mode.merges.last
+        last = last_merge_of(first)
         nursery.cancel_scope.cancel()
     assert second.mode.trainer.learner.device.type == device
     events = (

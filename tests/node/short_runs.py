@@ -3,6 +3,7 @@
 import msgspec
 import trio
 
+from gossamer.netsim.world.queries import have_one_model
 from gossamer.node.daemon.control.describe import describe
 from gossamer.node.model.requests import ModelFacts
 from tests.netsim.checked_world import EXCHANGING, SPEC, merging_every, simulate, with_merge
@@ -42,4 +43,4 @@ async def until(condition, seconds=30):
 
 async def finish(*nodes):
     await until(lambda: all(node.phase == "finished" for node in nodes), 2 * RUN_S)
-    assert len({node.mode.merges.last.weights_hash for node in nodes}) == 1
+    assert have_one_model(nodes)

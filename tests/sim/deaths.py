@@ -16,6 +16,8 @@ import trio
 
 from gossamer.netsim.world.crash_injection import Moment, at_operation
 from gossamer.netsim.world.network import SimHost
+from gossamer.netsim.world.queries import global_weights_of, have_one_head, height_of
+from gossamer.netsim.world.trainer import trainer_of
 from gossamer.netsim.world.world import SimMachine, World, without_snapshots
 from gossamer.node.weights.mode import WeightsNode
 from gossamer.training.spec.recipe_rules import LATEST
@@ -208,7 +210,7 @@ async def until_done(world: World) -> list[str]:
 
 async def merge_once_more(world: World) -> list[str]:
     """Run one undisturbed merge, and return a list of problems if any member is missing from it."""
-    report = await running_nodes(world)[0].mode.merges.merge_now(MERGE_S)
+    report = await running_nodes(world)[0].mode.merge_now(MERGE_S)
     missing = MACHINES - len(report.contributors)
     return [f"{missing} members are missing from the next merge"] if missing else []
 
@@ -271,17 +273,15 @@ def all_done(world: World) -> bool:
     nodes = running_nodes(world)
     return (
         len(nodes) == MACHINES
-        and all(node.mode.trainer.has_weights and not node.mode.trainer_problem for node in nodes)
+        and all(trainer_of(node).has_weights and not node.mode.trainer_problem for node in nodes)
         and all(len(node.contact.members.alive(trio.current_time())) == MACHINES - 1 for node in nodes)
         and not any(
             node.mode.merger.departures.own or node.mode.merger.departures.abstaining() for node in nodes
         )
-        and all(
-            node.phase == "finished" and node.mode.merge_host.global_weights is not None for node in nodes
-        )
-        and len({node.mode.merger.head for node in nodes}) == 1
+        and all(node.phase == "finished" and global_weights_of(node) is not None for node in nodes)
+        and have_one_head(nodes)
     )
 
 
 def describe_node(node: WeightsNode) -> str:
-    return f"{node.phase} at step {node.step}, height {node.mode.merger.head_height} {node.current_problem()}"
+    return f"{node.phase} at step {node.step}, height {height_of(node)} {node.current_problem()}"

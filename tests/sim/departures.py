@@ -2,6 +2,7 @@
 
 import trio
 
+from gossamer.netsim.world.queries import head_of, head_record_of, height_of
 from gossamer.training.spec.run_spec import parse_run_spec
 
 SPEC = parse_run_spec("""
@@ -22,11 +23,11 @@ kind = "nesterov"
 
 
 def height(world, number):
-    return world.machines[number].node.mode.merger.head_height
+    return height_of(world.machines[number].node)
 
 
 def contributors(world, number):
-    record = world.machines[number].node.mode.merger.head_record.record
+    record = head_record_of(world.machines[number].node)
     return {
         machine.number for machine in world.machines for c in record.contributors if c.peer == machine.peer
     }
@@ -51,7 +52,7 @@ async def wait_for_full_merge(world, timeout_s):
     up = {machine.number for machine in world.up()}
 
     def together():
-        heads = {world.machines[number].node.mode.merger.head for number in up}
+        heads = {head_of(world.machines[number].node) for number in up}
         return len(heads) == 1 and height(world, min(up)) > before and contributors(world, min(up)) == up
 
     before = max(height(world, number) for number in up)

@@ -8,6 +8,7 @@ from gossamer.netsim.learners.quadratic import QuadraticProblem
 from gossamer.netsim.plan.registry import parse_scenario
 from gossamer.netsim.results import SeedResult
 from gossamer.netsim.run.runner import run_seed
+from gossamer.netsim.world.queries import head_record_of, wait_for_height
 from gossamer.training.spec.defaults import for_strangers
 from gossamer.training.spec.recipe_rules import LATEST
 from tests.netsim.checked_world import merging_every, simulate
@@ -74,12 +75,12 @@ def test_strangers_that_drop_a_harmless_branch_are_caught():
         world.measures = ["curve"]
         world.machines[0].compute.slowness = 0.5
         founder, voter, _ = await world.start_all()
-        await founder.mode.merges.wait_reported(2)
+        await wait_for_height(founder, 2)
         world.fault_free_since_s = None
         world.network.split(lambda peer: peer == founder.contact.local)
         await trio.sleep(80)
         world.network.heal()
-        await until(lambda: voter.mode.merger.head_record.record.combines, 60)
+        await until(lambda: head_record_of(voter).combines, 60)
 
     spec = for_strangers(merging_every(12, step_s=2))
     problem = QuadraticProblem(heterogeneity=0.1, learning_rate=1e-3)

@@ -10,6 +10,7 @@ from benchmarks.quality.faulty.models import Model, trainer_for
 from benchmarks.quality.trials import LATENCY_S, LINK_BITS_PER_S
 from gossamer.gossip.merge.messages import MergeRecord
 from gossamer.netsim.run.trained_swarm import LinkSpec, train_swarm
+from gossamer.netsim.world.queries import height_of
 from gossamer.netsim.world.world import World
 from gossamer.node.weights.mode import WeightsNode
 from gossamer.training.spec.run_spec import RunSpec
@@ -69,7 +70,7 @@ class Observer:
             if (
                 self._case.join_at_merge
                 and not self.faulty
-                and nodes[0].mode.merger.head_height >= self._case.join_at_merge
+                and height_of(nodes[0]) >= self._case.join_at_merge
             ):
                 self._start_crowd(world)
 

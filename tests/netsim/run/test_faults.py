@@ -373,16 +373,14 @@ def test_a_suspended_machine_computes_nothing() -> None:
     async def script(scene: Scene) -> None:
         await trio.sleep(FIRST_S + 1)
         nodes = [machine.node for machine in scene.world.machines]
-        steps = [node.mode.trainer.step for node in nodes if node is not None]
+        steps = [node.step for node in nodes if node is not None]
         await trio.sleep(8)
-        moved = [
-            node.mode.trainer.step - step for node, step in zip(nodes, steps, strict=True) if node is not None
-        ]
+        moved = [node.step - step for node, step in zip(nodes, steps, strict=True) if node is not None]
         assert moved[1] == 0
         assert min(moved[0], *moved[2:]) > 20
         await trio.sleep(10)
         assert nodes[1] is not None
-        assert nodes[1].mode.trainer.step > steps[1] + 20
+        assert nodes[1].step > steps[1] + 20
 
     play(scenario(f'kind = "suspend"\nat_s = {FIRST_S}\nfor_s = 10\nmachines = [1]'), script, step_s=0.1)
 
@@ -393,12 +391,12 @@ def test_a_suspension_lasts_until_the_faults_end(for_s: float) -> None:
         await trio.sleep(FIRST_S + 1)
         node = scene.machine(1).node
         assert node is not None
-        before = node.mode.trainer.step
+        before = node.step
         await trio.sleep(20)
-        assert node.mode.trainer.step == before
+        assert node.step == before
         scene.scope.cancel()
         await trio.sleep(5)
-        assert node.mode.trainer.step > before + 20
+        assert node.step > before + 20
 
     play(scenario(f'kind = "suspend"\nat_s = {FIRST_S}\nfor_s = {for_s}\nmachines = [1]'), script, step_s=0.1)
 
@@ -408,9 +406,9 @@ def test_slow_fault_multiplies_the_step_time() -> None:
         await trio.sleep(FIRST_S + 1)
         node = scene.machine(1).node
         assert node is not None
-        before = node.mode.trainer.step
+        before = node.step
         await trio.sleep(25)
-        assert 8 <= node.mode.trainer.step - before <= 11
+        assert 8 <= node.step - before <= 11
 
     play(
         scenario(f'kind = "slow"\nat_s = {FIRST_S}\nfor_s = 30\nmachines = [1]\ntimes = 25'),

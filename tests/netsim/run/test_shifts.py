@@ -44,7 +44,7 @@ def test_sleeping_machine_does_nothing_until_it_wakes():
 
         def activity():
             beat = sleeper.contact.registers.get(sleeper.contact.local, "heartbeat")
-            return beat.sequence, sleeper.mode.trainer.step
+            return beat.sequence, sleeper.step
 
         await trio.sleep(5.5)  # A step that ends at this very moment would still be counted.
         before = activity()

@@ -7,6 +7,7 @@ import dataclasses
 import trio
 
 from gossamer.netsim.learners.quadratic import QuadraticProblem
+from gossamer.netsim.world.queries import have_one_model
 from tests.netsim.checked_world import STEP_S
 
 ADAPTIVE = """
@@ -43,7 +44,7 @@ async def run_to_end(nodes):
             await trio.sleep(0.05)
             if (head := nodes[0].mode.merger.head_record) is not None:
                 records[head.record.height] = head.record
-    assert len({node.mode.merges.last.weights_hash for node in nodes}) == 1
+    assert have_one_model(nodes)
     return trio.current_time() - began_s, list(records.values())
 
 

@@ -8,6 +8,7 @@ import trio
 from msgspec.structs import replace
 
 from gossamer.netsim.learners.quadratic import QuadraticProblem
+from gossamer.netsim.world.queries import discarded_tokens_of, head_record_of, height_of
 from gossamer.netsim.world.world import World
 from gossamer.training.spec.defaults import fine_tuning_run
 from gossamer.training.spec.models import HuggingFaceSpec, LoraSpec
@@ -39,13 +40,13 @@ def run(script, spec=None, machines=4, problem=PROBLEM, **options):
 
 async def merges_during(node, seconds):
     """Return the records that become the head of ``node`` in that time."""
-    records, first = {}, node.mode.merger.head_height
+    records, first = {}, height_of(node)
     with trio.move_on_after(seconds):
         while True:
-            await node.mode.merger.chain.extended.wait()
-            records[node.mode.merger.head_height] = node.mode.merger.head_record.record
+            await node.mode.merge_chain().extended.wait()
+            records[height_of(node)] = head_record_of(node)
     return [record for height, record in records.items() if height > first]
 
 
 def lost_tokens(nodes):
-    return sum(node.mode.merge_host.progress.discarded.total() for node in nodes)
+    return sum(discarded_tokens_of(node).total() for node in nodes)

@@ -1,5 +1,6 @@
 """Starts and inspects simulated runs with robust merging."""
 
+from gossamer.netsim.world.queries import head_of, head_record_of, height_of
 from gossamer.node.daemon.control.describe import describe
 from gossamer.node.model.requests import ModelFacts
 from gossamer.training.spec.run_spec import parse_run_spec
@@ -33,12 +34,12 @@ def run(script, *, spec=PRIVATE, machines=4, seed=1, checked=True):
 
 
 def head(node):
-    return node.mode.merger.head_record.record
+    return head_record_of(node)
 
 
 def records(node):
-    found, digest = [], node.mode.merger.head
-    while committed := node.mode.merger.chain.get(digest):
+    found, digest = [], head_of(node)
+    while committed := node.mode.merge_chain().get(digest):
         found.insert(0, committed.record)
         digest = committed.record.parent
     return found
@@ -49,7 +50,7 @@ def status(node):
 
 
 async def merges(nodes, count, timeout_s=120):
-    height = max(node.mode.merger.head_height for node in nodes) + count
+    height = max(height_of(node) for node in nodes) + count
     await until(
         lambda: all(node.mode.merger.statistics().adopted_height >= height for node in nodes), timeout_s
     )

@@ -14,6 +14,8 @@ from gossamer.common.cbor import decode
 from gossamer.gossip.membership.messages import SignedRegister
 from gossamer.gossip.reputation import SCORE_MAX
 from gossamer.netsim.world.attackers import ATTACKERS, ROBUST_RUN_ATTACKERS
+from gossamer.netsim.world.queries import global_weights_of, last_merge_of, live_weights_of, merge_count_of
+from gossamer.netsim.world.trainer import trainer_of
 from gossamer.netsim.world.world import SimMachine, World
 from gossamer.node.weights.exchanges.plugin import exchanges_of
 from gossamer.node.weights.mode import WeightsNode
@@ -74,7 +76,7 @@ async def besieged_by(
     attacker = ATTACKERS[name]
     async with besieged_world(seed, spec) as world:
         nodes = await world.start_all()
-        await until(lambda: all(node.mode.merges.count for node in nodes), seconds=60)
+        await until(lambda: all(merge_count_of(node) for node in nodes), seconds=60)
         mallory = await attack(world, name)
         await until(lambda: finished(nodes), seconds=240)
         noted.update(refusals(nodes))
@@ -84,11 +86,9 @@ async def besieged_by(
         )
         assert len(global_weights_by_node(nodes)) == 1
         for node in nodes:
-            assert bool(torch.isfinite(node.mode.trainer.read()).all())
+            assert bool(torch.isfinite(live_weights_of(node)).all())
             # The initial value is between 1.3 and 2.2.
-            assert (
-                node.mode.merge_host.global_weights - node.mode.trainer.learner.optimum
-            ).square().mean() < 0.2
+            assert (global_weights_of(node) - trainer_of(node).learner.optimum).square().mean() < 0.2
             # Banned peers are not asked, but the attacker may itself have banned honest members and refuse them.
             blocked = (
                 mallory.node is not None
@@ -100,7 +100,7 @@ async def besieged_by(
             )
             # At the optimum, contributions are pure noise, so a negated one cannot be detected.
             if name != "turned-inputs":
-                assert not (name.endswith("-inputs") and mallory.peer in node.mode.merges.last.contributors)
+                assert not (name.endswith("-inputs") and mallory.peer in last_merge_of(node).contributors)
 
         refused = [
             entry for entry in log_entries if entry["event"] == "refused" and entry["peer"] == mallory.peer
@@ -173,7 +173,7 @@ def test_member_of_another_run_is_rejected() -> None:
             assert set(refusals(nodes)) == {"wrong-run"}
             assert len(global_weights_by_node(nodes)) == 1
             assert all(
-                node.mode.merges.last.contributors == sorted(other.contact.local for other in nodes)
+                last_merge_of(node).contributors == sorted(other.contact.local for other in nodes)
                 for node in nodes
             )
             assert not any(stranger.contact.local in node.contact.registers.authors() for node in nodes)

@@ -10,6 +10,14 @@ from trio.testing import MockClock
 from gossamer.gossip.blobs.messages import CHUNK_BYTES
 from gossamer.gossip.membership.members import SUSPECT_S_MIN
 from gossamer.gossip.messages import BlobRef
+from gossamer.netsim.world.queries import (
+    global_weights_of,
+    head_record_of,
+    height_of,
+    last_merge_of,
+    live_weights_of,
+    merge_count_of,
+)
 from gossamer.netsim.world.world import open_world
 from gossamer.node.daemon.control.describe import describe
 from gossamer.node.model.requests import ModelFacts
@@ -34,12 +42,11 @@ async def test_four_nodes_train_mix_and_end_with_equal_global_weights(
     async with open_world(SPEC, corpus, machines=4, seed=1) as world:
         nodes = await world.start_all()
         await until(lambda: finished(nodes), seconds=60)
-        assert all(node.mode.merges.count == 2 for node in nodes)
+        assert all(merge_count_of(node) == 2 for node in nodes)
         assert len(global_weights_by_node(nodes)) == 1
         assert all(exchanges_of(node).exchanger.mixes > 5 for node in nodes)
         assert all(
-            node.mode.merges.last is not None and len(node.mode.merges.last.contributors) == 4
-            for node in nodes
+            last_merge_of(node) is not None and len(last_merge_of(node).contributors) == 4 for node in nodes
         )
         assert all(node.contact.reputation.refusals.total() == 0 for node in nodes)
 
@@ -61,14 +68,13 @@ async def test_chunks_of_an_abandoned_download_expire(
 async def test_any_node_can_die_and_the_rest_merge_without_it(autojump_clock: MockClock, victim: int) -> None:
     async with open_small_world(SPEC, machines=4, seed=2) as world:
         nodes = await world.start_all()
-        await until(lambda: nodes[victim].mode.trainer.step >= 50, seconds=60)
+        await until(lambda: nodes[victim].step >= 50, seconds=60)
         world.kill(victim)
         rest = live(world)
         await until(lambda: finished(rest), seconds=90)
         assert len(global_weights_by_node(rest)) == 1
         assert all(
-            node.mode.merges.last is not None and len(node.mode.merges.last.contributors) == 3
-            for node in rest
+            last_merge_of(node) is not None and len(last_merge_of(node).contributors) == 3 for node in rest
         )
 
 
@@ -83,12 +89,12 @@ async def test_killed_node_resumes_with_its_id_and_joins_the_next_merge(
         await trio.sleep(1.0)
         again = await world.start(0)
         assert again.contact.local == name
-        await until(lambda: again.mode.trainer.step >= 100, seconds=0.5)
+        await until(lambda: again.step >= 100, seconds=0.5)
         nodes = live(world)
         await until(lambda: finished(nodes), seconds=120)
         assert len(global_weights_by_node(nodes)) == 1
-        assert again.mode.merges.last is not None
-        assert name in again.mode.merges.last.contributors
+        assert last_merge_of(again) is not None
+        assert name in last_merge_of(again).contributors
 
 
 async def test_node_killed_between_commit_and_checkpoint_adopts_the_merge_again(
@@ -96,17 +102,15 @@ async def test_node_killed_between_commit_and_checkpoint_adopts_the_merge_again(
 ) -> None:
     async with open_small_world(SPEC, machines=3, seed=6) as world:
         nodes = await world.start_all()
-        await until(lambda: nodes[1].mode.merger.head_height == 1, seconds=60)
+        await until(lambda: height_of(nodes[1]) == 1, seconds=60)
         world.kill(1)
         again = await world.start(1, bootstrap=0)
-        await until(
-            lambda: all(node.mode.merges.count == 1 for node in (again, nodes[0], nodes[2])), seconds=5
-        )
-        assert again.mode.merge_host.global_weights is not None
+        await until(lambda: all(merge_count_of(node) == 1 for node in (again, nodes[0], nodes[2])), seconds=5)
+        assert global_weights_of(again) is not None
         assert global_weights_by_node([again, nodes[0], nodes[2]]) == global_weights_by_node([nodes[0]])
-        assert again.mode.merges.last is not None
-        assert again.contact.local in again.mode.merges.last.contributors
-        assert again.mode.merges.last.contributed
+        assert last_merge_of(again) is not None
+        assert again.contact.local in last_merge_of(again).contributors
+        assert last_merge_of(again).contributed
 
 
 async def test_restarted_node_reports_its_last_merge_in_full(
@@ -116,16 +120,16 @@ async def test_restarted_node_reports_its_last_merge_in_full(
     facts = ModelFacts(device="cpu", parameters=0, unit="byte")
     async with open_small_world(SPEC, machines=3, seed=7) as world:
         nodes = await world.start_all()
-        await until(lambda: all(node.mode.merges.count == 2 for node in nodes), seconds=60)
+        await until(lambda: all(merge_count_of(node) == 2 for node in nodes), seconds=60)
         before = describe(nodes[1], facts, name="").last_merge
         assert before is not None
         assert before.contributed
         assert before.loss_before is not None
         world.kill(1)
         again = await world.start(1, bootstrap=0)
-        await until(lambda: again.mode.merge_host.global_weights is not None, seconds=1)
+        await until(lambda: global_weights_of(again) is not None, seconds=1)
         assert describe(again, facts, name="").last_merge == before
-        assert weights_hash(again.mode.trainer.read()) == weights_hash(nodes[0].mode.trainer.read())
+        assert weights_hash(live_weights_of(again)) == weights_hash(live_weights_of(nodes[0]))
 
 
 @pytest.mark.parametrize(("lost", "rotten"), [(1, True), (1, False), (2, True)])
@@ -135,8 +139,8 @@ async def test_node_that_lost_checkpoints_resumes_from_the_last_merge(
     """It loses all checkpoints, or only the newest, which is the only one taken after the last merge."""
     async with open_small_world(SPEC, machines=3, seed=7) as world:
         nodes = await world.start_all()
-        await until(lambda: all(node.mode.merges.count == 2 for node in nodes), seconds=60)
-        global_weights, disk = nodes[1].mode.merge_host.global_weights, world.machines[1].disk
+        await until(lambda: all(merge_count_of(node) == 2 for node in nodes), seconds=60)
+        global_weights, disk = global_weights_of(nodes[1]), world.machines[1].disk
         world.kill(1)
         for path in sorted(disk.files_in(CHECKPOINTS), reverse=True)[:lost]:
             if rotten:
@@ -144,9 +148,9 @@ async def test_node_that_lost_checkpoints_resumes_from_the_last_merge(
             else:
                 await disk.delete(path)
         again = await world.start(1, bootstrap=0)
-        apart = (again.mode.trainer.read() - global_weights).norm()
-        await until(lambda: again.mode.merge_host.global_weights is not None, seconds=1)
-        assert (again.mode.trainer.read() - global_weights).norm() < 0.1 * apart
+        apart = (live_weights_of(again) - global_weights).norm()
+        await until(lambda: global_weights_of(again) is not None, seconds=1)
+        assert (live_weights_of(again) - global_weights).norm() < 0.1 * apart
 
 
 async def test_full_disk_is_reported_until_a_checkpoint_fits(autojump_clock: MockClock) -> None:
@@ -181,11 +185,11 @@ async def test_late_node_adopts_the_global_weights_and_joins_the_next_merge(
 ) -> None:
     async with open_small_world(SPEC, machines=4, seed=4) as world:
         nodes = [await world.start(number, bootstrap=0 if number else None) for number in range(3)]
-        await until(lambda: all(node.mode.merges.count == 1 for node in nodes), seconds=60)
+        await until(lambda: all(merge_count_of(node) == 1 for node in nodes), seconds=60)
         late = await world.start(3, bootstrap=1)
-        await until(lambda: late.mode.merges.count == 1, seconds=10)
-        assert late.mode.merges.last is not None
-        assert not late.mode.merges.last.contributed
+        await until(lambda: merge_count_of(late) == 1, seconds=10)
+        assert last_merge_of(late) is not None
+        assert not last_merge_of(late).contributed
         assert global_weights_by_node([late]) == global_weights_by_node(nodes)
         await until(lambda: finished([*nodes, late]), seconds=120)
         assert len(global_weights_by_node([*nodes, late])) == 1
@@ -199,13 +203,13 @@ async def test_newcomer_mixes_one_way_while_it_is_warming_up(autojump_clock: Moc
     )
     async with open_small_world(spec, machines=2, seed=5) as world:
         ahead = await world.start(0)
-        await until(lambda: ahead.mode.trainer.step >= 1000, seconds=90)
+        await until(lambda: ahead.step >= 1000, seconds=90)
         newcomer = await world.start(1, bootstrap=0)
         await until(lambda: exchanges_of(newcomer).exchanger.mixes > 0, seconds=20)
-        assert newcomer.mode.trainer.step < 0.1 * ahead.mode.trainer.step
+        assert newcomer.step < 0.1 * ahead.step
         assert exchanges_of(ahead).exchanger.mixes == 0
         await until(lambda: exchanges_of(ahead).exchanger.mixes > 0, seconds=60)
-        assert newcomer.mode.trainer.step >= 0.1 * ahead.mode.trainer.step
+        assert newcomer.step >= 0.1 * ahead.step
 
 
 async def test_merge_with_a_newcomer_includes_both_members(autojump_clock: MockClock) -> None:
@@ -217,10 +221,10 @@ async def test_merge_with_a_newcomer_includes_both_members(autojump_clock: MockC
     )
     async with open_small_world(spec, machines=2, seed=6) as world:
         ahead = await world.start(0)
-        await until(lambda: ahead.mode.trainer.step >= 400, seconds=90)
+        await until(lambda: ahead.step >= 400, seconds=90)
         newcomer = await world.start(1, bootstrap=0)
         await until(lambda: len(ahead.contact.members.alive(trio.current_time())) == 1, seconds=20)
-        report = await ahead.mode.merges.merge_now(30)
+        report = await ahead.mode.merge_now(30)
         assert len(report.contributors) == 2
         assert ahead.contact.reputation.refusals.total() == newcomer.contact.reputation.refusals.total() == 0
 
@@ -231,10 +235,10 @@ async def test_slow_recovery_of_old_global_weights_does_not_replace_newer_ones(
     """A restarted node catches up with a new merge before it has fetched the results of its old one."""
     async with open_small_world(SPEC, machines=4, seed=11) as world:
         nodes = await world.start_all()
-        await until(lambda: all(node.mode.merges.count == 1 for node in nodes), seconds=120)
-        results_before = set(nodes[0].mode.merger.head_record.record.results)
+        await until(lambda: all(merge_count_of(node) == 1 for node in nodes), seconds=120)
+        results_before = set(head_record_of(nodes[0]).results)
         world.kill(3)
-        await nodes[0].mode.merges.merge_now(120)
+        await nodes[0].mode.merge_now(120)
         late = await world.start(3, bootstrap=0)
         fetch, slowed = late.mode.merge_host.blobs.fetch, []
 
@@ -247,9 +251,9 @@ async def test_slow_recovery_of_old_global_weights_does_not_replace_newer_ones(
             await fetch(ref, holders, timeout_s, volatile=volatile)
 
         late.mode.merge_host.blobs.fetch = slow_fetch
-        await until(lambda: late.mode.merger.head_height >= 2, seconds=15)
+        await until(lambda: height_of(late) >= 2, seconds=15)
         assert slowed
         await trio.sleep(60)
-        assert late.mode.merges.last is not None
-        assert late.mode.merges.last.height == late.mode.merger.head_height
+        assert last_merge_of(late) is not None
+        assert last_merge_of(late).height == height_of(late)
         assert global_weights_by_node([late]) == global_weights_by_node([nodes[0]])

@@ -5,6 +5,7 @@ from collections.abc import Callable
 
 import trio
 
+from gossamer.netsim.world.queries import last_merge_of
 from gossamer.netsim.world.world import World
 from gossamer.node.weights.mode import WeightsNode
 from gossamer.training.data.batches.corpus import Corpus
@@ -49,11 +50,11 @@ async def until(condition: Callable[[], bool], *, seconds: float) -> float:
 
 
 def finished(nodes: list[WeightsNode]) -> bool:
-    return all(node.phase == "finished" and node.mode.merges.last is not None for node in nodes)
+    return all(node.phase == "finished" and last_merge_of(node) is not None for node in nodes)
 
 
 def global_weights_by_node(nodes: list[WeightsNode]) -> set[str]:
-    return {node.mode.merges.last.weights_hash for node in nodes if node.mode.merges.last is not None}
+    return {last_merge_of(node).weights_hash for node in nodes if last_merge_of(node) is not None}
 
 
 def live(world: World) -> list[WeightsNode]:

@@ -16,6 +16,7 @@ from gossamer.gossip.presence.messages import PRESENCE_PROTOCOL, Presence, WantP
 from gossamer.gossip.presence.names import check_display_name, trusted_name
 from gossamer.gossip.presence.start_gate import ANSWER_WAIT_S, GateState, StartGate
 from gossamer.netsim.world.network import address_of
+from gossamer.netsim.world.queries import last_merge_of
 from gossamer.node.daemon.control.describe import describe
 from gossamer.node.daemon.control.socket import Start
 from gossamer.node.daemon.lobby import Lobby, LobbyOptions, load_gate_state
@@ -124,7 +125,7 @@ async def test_joiners_wait_too_and_the_last_arrival_starts_all(autojump_clock):
         await until(lambda: all(node.step for node in nodes), seconds=8)
         await until(lambda: finished(nodes), seconds=120)
         assert len(global_weights_by_node(nodes)) == 1
-        assert len(nodes[0].mode.merges.last.contributors) == 3
+        assert len(last_merge_of(nodes[0]).contributors) == 3
         await until(lambda: {peer.phase for peer in friends.status(0).peers} == {"finished"}, seconds=10)
 
 

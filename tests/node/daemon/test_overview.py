@@ -13,6 +13,7 @@ from gossamer.common.errors import CallRefused
 from gossamer.gossip.discovery.messages import OVERVIEW_PROTOCOL, Overview, WantOverview
 from gossamer.gossip.discovery.visits import VISITS_S, visit_runs
 from gossamer.netsim.world.network import address_of
+from gossamer.netsim.world.queries import merge_count_of
 from gossamer.node.daemon.control.describe import describe
 from gossamer.node.daemon.overview import DAY_S, OverviewServer
 from gossamer.node.model.requests import ModelFacts
@@ -40,7 +41,7 @@ async def open_swarm():
     ):
         nodes = await world.start_all()
         services.start_soon(OverviewServer(nodes[0], partial(describe, nodes[0], FACTS, "")).run)
-        await until(lambda: nodes[0].mode.merges.count > 1, seconds=120)
+        await until(lambda: merge_count_of(nodes[0]) > 1, seconds=120)
         yield nodes, visitor
 
 

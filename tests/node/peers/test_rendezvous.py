@@ -7,6 +7,7 @@ from trio.testing import MockClock
 
 from gossamer.gossip.discovery.join_queries import fetch_spec, members_known_to
 from gossamer.netsim.world.network import address_of
+from gossamer.netsim.world.queries import head_record_of, merge_count_of
 from gossamer.node.downloads.providers import BaseProviders
 from gossamer.p2p.identity.keys import Identity
 from gossamer.p2p.transport import PeerInfo
@@ -23,7 +24,7 @@ async def test_members_meet_through_a_rendezvous_and_merge_without_it(
         place = world.machines[3]
         async with rendezvous_on(world, place) as rendezvous:
             nodes = [await world.start(number, bootstrap=3) for number in range(3)]
-            await until(lambda: all(node.mode.merges.count == 1 for node in nodes), seconds=60)
+            await until(lambda: all(merge_count_of(node) == 1 for node in nodes), seconds=60)
             assert sorted(rendezvous.contact.members.peers()) == sorted(node.contact.local for node in nodes)
             # It is excluded from everything simply because it publishes no register.
             for node in nodes:
@@ -34,7 +35,7 @@ async def test_members_meet_through_a_rendezvous_and_merge_without_it(
         await until(lambda: finished(nodes), seconds=90)
         assert len(global_weights_by_node(nodes)) == 1
         for node in nodes:
-            record = node.mode.merger.head_record.record
+            record = head_record_of(node)
             assert [entry.peer for entry in record.roster] == sorted(node.contact.local for node in nodes)
             assert len(record.contributors) == 3
             assert node.contact.reputation.refusals.total() == 0

@@ -5,6 +5,14 @@ import torch
 import trio
 
 from gossamer.common.errors import GossamerError
+from gossamer.netsim.world.queries import (
+    discarded_tokens_of,
+    has_unmerged_steps,
+    height_of,
+    last_merge_of,
+    settled_tokens_of,
+    voters_of,
+)
 from gossamer.netsim.world.trainer import trainer_of
 from gossamer.node.progress.pause import check_pausable
 from gossamer.node.trainer.link import TrainerPaused
@@ -53,7 +61,7 @@ def test_the_others_finish_on_time_while_the_founder_is_paused(spec, machines):
         founder, *others = await world.start_all()
         await trio.sleep(30)
         await pause(world, 0)
-        step, height = founder.step, founder.mode.merger.head_height
+        step, height = founder.step, height_of(founder)
         await trio.sleep(15)
         status = status_of(founder)
         assert (status.phase, status.pause.stage, problems_of(founder)) == ("paused", "paused", [])
@@ -63,9 +71,9 @@ def test_the_others_finish_on_time_while_the_founder_is_paused(spec, machines):
 
         await finish(founder, *others)
         assert trio.current_time() < 1.1 * RUN_S
-        assert founder.mode.merger.head_height - height >= (7 if spec is FIXED else 18)
+        assert height_of(founder) - height >= (7 if spec is FIXED else 18)
         assert founder.step == step == founder.checkpoints.step
-        assert not founder.mode.merge_host.progress.has_unmerged_steps
+        assert not has_unmerged_steps(founder)
         assert founder.pause.has_freed_device, "the end of the run does not take the device back"
 
     run(script, spec, machines)
@@ -75,15 +83,15 @@ def test_the_others_finish_on_time_while_the_founder_is_paused(spec, machines):
 def test_newcomers_merge_while_the_only_voter_is_paused():
     async def script(world):
         founder = await world.start(0)
-        await until(lambda: founder.mode.merger.head_height >= 2)
+        await until(lambda: height_of(founder) >= 2)
         await pause(world, 0)
         newcomers = [await world.start(number, bootstrap=0) for number in (1, 2)]
         await trio.sleep(5)
-        assert founder.mode.merger.chain.current_round.members == {founder.contact.local}
-        height = founder.mode.merger.head_height
+        assert voters_of(founder) == {founder.contact.local}
+        height = height_of(founder)
         await trio.sleep(40)
-        assert founder.mode.merger.head_height - height >= 8
-        assert set(founder.mode.merges.last.contributors) == {node.contact.local for node in newcomers}
+        assert height_of(founder) - height >= 8
+        assert set(last_merge_of(founder).contributors) == {node.contact.local for node in newcomers}
         await finish(founder, *newcomers)
 
     run(script, STRANGERS, machines=3)
@@ -97,7 +105,7 @@ def test_every_step_is_merged_exactly_once_across_a_pause(spec):
         merged = watch_merged_tokens(second)
         await trio.sleep(31)
         await pause(world, 1, 40)
-        assert second.mode.merge_host.progress.has_unmerged_steps
+        assert has_unmerged_steps(second)
         tokens = second.tokens
         await trio.sleep(30)
         assert sum(merged) == tokens == second.tokens
@@ -106,8 +114,8 @@ def test_every_step_is_merged_exactly_once_across_a_pause(spec):
         await until(lambda: second.tokens > tokens, 20)
         assert status_of(second).pause is None
         await trio.sleep(30)
-        assert tokens < sum(merged) == second.mode.merge_host.progress.settled
-        assert not +second.mode.merge_host.progress.discarded
+        assert tokens < sum(merged) == settled_tokens_of(second)
+        assert not +discarded_tokens_of(second)
         assert [peer.phase for peer in status_of(first).peers] == [""]
         await finish(first, second)
 
@@ -119,10 +127,10 @@ def test_a_member_alone_resumes_with_exactly_the_state_that_it_had():
         node = await world.start(0)
         await trio.sleep(16)
         await pause(world, 0)
-        trainer, height = trainer_of(node), node.mode.merger.head_height
+        trainer, height = trainer_of(node), height_of(node)
         state, weights = trainer.learner.save(), trainer.learner.read()
         await trio.sleep(600)
-        assert node.mode.merger.head_height == height
+        assert height_of(node) == height
         assert node.problems() == []
         assert torch.equal(trainer.copy(), weights)
         with pytest.raises(TrainerPaused):
@@ -133,7 +141,7 @@ def test_a_member_alone_resumes_with_exactly_the_state_that_it_had():
         await until(lambda: node.phase == "waiting")
         assert trainer.learner.save() == state
         node.release_training()
-        await until(lambda: node.mode.merger.head_height > height, 120)
+        await until(lambda: height_of(node) > height, 120)
 
     run(script, merging_every(60, step_s=STEP_S), machines=1)
 
@@ -145,9 +153,9 @@ def test_a_swarm_in_which_all_are_paused_can_be_finished_on_request():
         for number in (0, 1):
             await pause(world, number)
         await trio.sleep(20)
-        height = nodes[0].mode.merger.head_height
+        height = height_of(nodes[0])
         await trio.sleep(60)
-        assert [(node.mode.merger.head_height, node.problems()) for node in nodes] == [(height, [])] * 2
+        assert [(height_of(node), node.problems()) for node in nodes] == [(height, [])] * 2
         nodes[0].mode.request_finish(cancel=False)
         await finish(*nodes)
 
@@ -168,7 +176,7 @@ def test_a_node_that_ends_while_paused_is_still_paused_after_a_restart(end):
         await trio.sleep(20)
         assert (second.phase, second.step, problems_of(second)) == ("paused", step, [])
         assert trainer_of(second).process.is_closed
-        assert second.mode.merges.last.height >= first.mode.merger.head_height - 1
+        assert last_merge_of(second).height >= height_of(first) - 1
         second.pause.cancel()
         await until(lambda: second.phase == "training")
         assert step <= second.step <= step + 2
@@ -234,7 +242,7 @@ def test_a_member_that_was_paused_at_the_end_measures_the_result_when_it_resumes
         await trio.sleep(10)
         await pause(world, 0)
         await finish(node, other)
-        assert node.mode.merges.last.loss_merged is None
+        assert last_merge_of(node).loss_merged is None
         if restarts:
             world.stop(0)
             await world.machines[0].ended.wait()
@@ -242,7 +250,7 @@ def test_a_member_that_was_paused_at_the_end_measures_the_result_when_it_resumes
             await finish(node)
         node.pause.cancel()
         await until(lambda: node.mode.recorder.curve.is_complete)
-        status, final = status_of(node), other.mode.merges.last
+        status, final = status_of(node), last_merge_of(other)
         assert status.curve.points[-1].height == final.height
         assert status.last_merge.loss_merged == pytest.approx(final.loss_merged)
         assert (await node.mode.weights("best")).tensors

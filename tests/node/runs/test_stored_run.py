@@ -8,6 +8,8 @@ import trio
 from gossamer.common.errors import GossamerError
 from gossamer.gossip.blobs.manifests import FOLDER as BLOBS
 from gossamer.netsim.world.determinism import SimClock
+from gossamer.netsim.world.queries import head_of, height_of
+from gossamer.netsim.world.trainer import trainer_of
 from gossamer.netsim.world.world import open_world
 from gossamer.node.daemon.result_recorder import ResultRecorder
 from gossamer.node.history.run_history import RunHistory
@@ -48,7 +50,7 @@ def simulate(script):
 
 async def merged(node, height):
     await until(
-        lambda: node.mode.merger.head_height >= height and node.mode.merges.stored == node.mode.merger.head,
+        lambda: height_of(node) >= height and node.mode.merges.stored == head_of(node),
         seconds=100,
     )
 
@@ -60,7 +62,7 @@ async def read(world):
 
 
 async def stored_hash(stored, node, which):
-    return weights_hash((await stored_weights(stored, node.mode.trainer.layout, which))[0])
+    return weights_hash((await stored_weights(stored, trainer_of(node).layout, which))[0])
 
 
 async def result_of(node):
@@ -107,7 +109,7 @@ def test_a_finished_run_has_the_same_weights_step_and_result_on_disk(member):
             await result_of(node),
         )
         progress = node.mode.merge_host.progress
-        assert progress.based_on == founder.mode.merger.head
+        assert progress.based_on == head_of(founder)
         # A member that is training completes the step that it has begun.
         has_later_step = member is not paused and progress.has_unmerged_steps
         world.kill(1)

@@ -4,6 +4,7 @@ import pytest
 import trio
 from msgspec import UNSET
 
+from gossamer.netsim.world.trainer import trainer_of
 from gossamer.training.spec.run_spec import SpecError, parse_run_spec
 from tests.netsim.swarms.node_status import status_of
 from tests.netsim.world.text_runs import finished, global_weights_by_node, until
@@ -27,8 +28,7 @@ async def start_with_overfitting(world, monkeypatch, count):
 
     def loss_at(learner):
         rising = any(
-            machine.node and machine.node.mode.trainer.learner is learner
-            for machine in world.machines[:count]
+            machine.node and trainer_of(machine.node).learner is learner for machine in world.machines[:count]
         )
         return overfitting(learner) if rising else 10 - learner.step / 1000
 

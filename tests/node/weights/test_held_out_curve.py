@@ -6,6 +6,8 @@ import pytest
 import trio
 
 from gossamer.common.errors import GossamerError
+from gossamer.netsim.world.queries import merge_count_of
+from gossamer.netsim.world.trainer import trainer_of
 from gossamer.node.curve.history import CURVE_FILE
 from gossamer.node.curve.storage import FOLDER, read_best, read_curve
 from gossamer.node.estimates.write_budget import BEST_MERGES_SHARE
@@ -42,7 +44,7 @@ async def test_measurements_take_at_most_three_percent_of_training_time(autojump
         during_training = [step for step in calls if step < SPEC.train.steps]
         assert 0.02 < len(during_training) / 3 / SPEC.train.steps <= 0.03  # A piece costs a third of a step.
         assert len(set(during_training[12:24])) == 12  # Steps continue between the pieces.
-        assert 5 <= len(status_of(node).curve.points) < node.mode.merges.count
+        assert 5 <= len(status_of(node).curve.points) < merge_count_of(node)
 
 
 async def test_nothing_is_measured_or_stored_unless_the_setting_says_so(autojump_clock):
@@ -170,13 +172,13 @@ async def test_loss_that_is_not_a_number_counts_as_worse(autojump_clock, monkeyp
 async def test_another_precision_of_the_base_starts_a_new_curve(autojump_clock, monkeypatch, log_entries):
     offsets = {"": 0.0, "bf16": 0.0, "nf4": 5.0}
     use_sample(
-        monkeypatch, lambda learner: 2 - learner.step / 1000 + offsets[node.mode.trainer.base_precision]
+        monkeypatch, lambda learner: 2 - learner.step / 1000 + offsets[trainer_of(node).base_precision]
     )
     async with measuring_world() as world:
         node = await world.start(0)
         for step, precision in ((200, "bf16"), (420, "nf4")):  # Earlier releases stored none.
             await until(lambda step=step: node.step > step, seconds=60)
-            node.mode.trainer.base_precision = precision
+            trainer_of(node).base_precision = precision
         await until(lambda: finished([node]), seconds=120)
         curve = status_of(node).curve
     assert all(point.loss > 5 for point in curve.points)
@@ -188,7 +190,7 @@ async def test_the_write_budget_spaces_out_the_best_merges(autojump_clock, monke
     use_sample(monkeypatch, lambda learner: 2 - learner.step / 1000)
     async with measuring_world() as world:
         node = await world.start(0)
-        node.write_budget.daily_bytes = 3 * 4 * node.mode.trainer.layout.total / BEST_MERGES_SHARE
+        node.write_budget.daily_bytes = 3 * 4 * trainer_of(node).layout.total / BEST_MERGES_SHARE
         await until(lambda: finished([node]), seconds=120)
         _initial, *during, _final = status_of(node).curve.points
     assert len(during) == 3

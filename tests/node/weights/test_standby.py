@@ -6,6 +6,7 @@ import pytest
 import trio
 
 from gossamer.cli.views.status import status_text
+from gossamer.netsim.world.queries import has_unmerged_steps, head_of, height_of, last_merge_of, voters_of
 from gossamer.netsim.world.trainer import trainer_of
 from gossamer.node.progress.hours import Hours
 from gossamer.node.weights.standby import APART, APART_S, CATCH_UP_S_MAX
@@ -35,7 +36,7 @@ class Records:
         world.observers.append(self)
 
     def started(self, machine):
-        chain = machine.node.mode.merger.chain
+        chain = machine.node.mode.merge_chain()
         add_branch = chain.add_branch
 
         async def add(branch, *args, **kwargs):
@@ -77,10 +78,10 @@ def test_members_that_take_turns_extend_one_chain(spec, end):
             getattr(world, end)(number)
             await world.machines[number].ended.wait()
             if end == "stop":
-                assert keeper.mode.merges.stored == node.mode.merger.head
-                if node.contact.local in node.mode.merger.chain.current_round.members:
+                assert keeper.mode.merges.stored == head_of(node)
+                if node.contact.local in voters_of(node):
                     # Only a voter can ask for a closing merge, and only under a recipe.
-                    assert node.mode.standby.unshared == ("last steps" if spec is FIXED else "")
+                    assert node.mode.unshared_work() == ("last steps" if spec is FIXED else "")
             await trio.sleep(10)
             await world.leave(KEEPER)
             keeper = await world.start(KEEPER)
@@ -104,7 +105,7 @@ def test_a_keeper_delays_nobody_and_serves_the_finished_model_after_a_power_cut(
         keeper = await world.start(KEEPER)
         bob = await world.start(BOB, bootstrap=KEEPER)
         await finish(bob, keeper)
-        assert bob.mode.merges.last.weights_hash == ann.mode.merges.last.weights_hash
+        assert last_merge_of(bob).weights_hash == last_merge_of(ann).weights_hash
 
     run(script, spec, machines=3)
 
@@ -134,7 +135,7 @@ def test_a_member_that_reaches_nobody_says_so_once_and_merges_alone_in_the_end()
         await trio.sleep(APART_S + 5)
         assert APART not in ann.problems(), "it has the latest merge"
         await world.leave(ANN)
-        assert ann.mode.standby.unshared == "latest merges"
+        assert ann.mode.unshared_work() == "latest merges"
         with patch("gossamer.node.weights.standby.log") as log:
             ann = await world.start(ANN)
             await contributes(world, records, ANN)
@@ -162,7 +163,7 @@ def test_members_with_different_hours_merge_every_step_into_one_chain(spec):
         assert (ann.step, bob.step) == pytest.approx((240, 120), abs=25)
         for machine, node in zip(world.machines, nodes, strict=True):
             assert (node.phase, problems_of(node)) == ("paused", [])
-            assert not node.mode.merge_host.progress.has_unmerged_steps
+            assert not has_unmerged_steps(node)
             assert records.tokens_of(machine) == pytest.approx(node.tokens, rel=0.01)
 
     run(script, short(spec, 4000))
@@ -171,7 +172,7 @@ def test_members_with_different_hours_merge_every_step_into_one_chain(spec):
 def test_a_sole_voter_commits_only_what_the_keeper_holds_but_outlives_it():
     async def script(world):
         ann, keeper, records = await start_with_keeper(world)
-        chain = ann.mode.merger.chain
+        chain = ann.mode.merge_chain()
         await until(lambda: chain.current_round.members == {ann.contact.local}, 60)
         await chain.extended.wait()
         assert all(map(keeper.store.holds, chain.head_record.record.results))
@@ -188,11 +189,11 @@ def test_a_member_that_wakes_up_decides_nothing_until_it_hears_from_the_keeper()
         await contributes(world, records, ANN)
         world.power_cut(KEEPER)
         object.__setattr__(ann.runtime, "wall_time_s", lambda: trio.current_time() + 8 * 3600)
-        height = ann.mode.merger.head_height
+        height = height_of(ann)
         await trio.sleep(CATCH_UP_S_MAX - 30)
-        assert ann.mode.merger.head_height == height
+        assert height_of(ann) == height
         await world.start(KEEPER)
-        await until(lambda: ann.mode.merger.head_height > height, 25)
+        await until(lambda: height_of(ann) > height, 25)
 
     run(script, LONG, machines=3)
 

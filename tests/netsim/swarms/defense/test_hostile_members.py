@@ -12,6 +12,8 @@ import torch
 from trio.testing import MockClock
 
 from gossamer.netsim.world.attackers import ATTACKERS
+from gossamer.netsim.world.queries import head_record_of, last_merge_of, live_weights_of, merge_count_of
+from gossamer.netsim.world.trainer import trainer_of
 from gossamer.netsim.world.world import SimMachine, World, open_world
 from gossamer.node.costs import Costs
 from gossamer.node.weights.exchanges.plugin import exchanges_of
@@ -67,16 +69,16 @@ async def test_oversized_weights_are_not_mixed_in(
     reason = ATTACKERS[name].offence
     async with open_world(EARLY_MERGE_SPEC, corpus, machines=2, seed=11) as world:
         nodes = await start_all(world)
-        await until(lambda: all(node.mode.merges.count for node in nodes), seconds=60)
+        await until(lambda: all(merge_count_of(node) for node in nodes), seconds=60)
         await add_attacker(world, name)
         await until(lambda: all(node.contact.reputation.refusals[reason] for node in nodes), seconds=60)
-        assert max(node.mode.trainer.step for node in nodes) < EARLY_MERGE_SPEC.train.steps
+        assert max(node.step for node in nodes) < EARLY_MERGE_SPEC.train.steps
         await until(lambda: finished(nodes), seconds=180)
         for node in nodes:
             assert exchanges_of(node).exchanger.mixes_failed <= node.contact.reputation.refusals[reason], (
                 "a banned peer must not be asked again"
             )
-            assert bool(torch.isfinite(node.mode.trainer.read()).all())
+            assert bool(torch.isfinite(live_weights_of(node)).all())
         assert len(global_weights_by_node(nodes)) == 1
 
 
@@ -126,14 +128,14 @@ async def test_invalid_weights_are_excluded_from_merges(
     async with open_world(SPEC, corpus, machines=3, seed=13) as world:
         nodes = await start_all(world)
         mallory = await add_attacker(world, name)
-        await until(lambda: all(node.mode.merges.count == 2 for node in nodes), seconds=120)
+        await until(lambda: all(merge_count_of(node) == 2 for node in nodes), seconds=120)
         assert len(global_weights_by_node(nodes)) == 1
         for node in nodes:
-            assert node.mode.merges.last.contributors == sorted(node.contact.local for node in nodes)
+            assert last_merge_of(node).contributors == sorted(node.contact.local for node in nodes)
             assert set(node.contact.reputation.refusals) <= {reason, "not-held"}
-            assert bool(torch.isfinite(node.mode.trainer.read()).all())
+            assert bool(torch.isfinite(live_weights_of(node)).all())
         # If the attacker proposed every merge and omitted its own weights, no peer ever saw them.
-        proposers = {node.mode.merger.head_record.record.ballot.proposer for node in nodes}
+        proposers = {head_record_of(node).ballot.proposer for node in nodes}
         assert any(node.contact.reputation.refusals[reason] for node in nodes) or proposers == {mallory.peer}
 
 
@@ -143,18 +145,17 @@ async def test_single_loss_overflow_does_not_hurt_reputation(
 ) -> None:
     async with open_world(SPEC, corpus, machines=2, seed=14) as world:
         nodes = await start_all(world)
-        train = nodes[0].mode.trainer.learner.run_slice
+        train = trainer_of(nodes[0]).learner.run_slice
         losses = iter([loss])
 
         def overflow_once(steps: int) -> SliceReport:
             report = train(steps)
             return replace(report, loss=next(losses, report.loss))
 
-        await until(lambda: nodes[0].mode.trainer.step >= 32, seconds=60)
-        nodes[0].mode.trainer.learner.run_slice = overflow_once
-        await until(lambda: all(node.mode.merges.count == 2 for node in nodes), seconds=60)
+        await until(lambda: nodes[0].step >= 32, seconds=60)
+        trainer_of(nodes[0]).learner.run_slice = overflow_once
+        await until(lambda: all(merge_count_of(node) == 2 for node in nodes), seconds=60)
         assert all(
-            node.mode.merges.last.contributors == sorted(node.contact.local for node in nodes)
-            for node in nodes
+            last_merge_of(node).contributors == sorted(node.contact.local for node in nodes) for node in nodes
         )
         assert all(node.contact.reputation.refusals.total() == 0 for node in nodes)

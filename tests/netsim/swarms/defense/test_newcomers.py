@@ -8,6 +8,7 @@ import pytest
 import trio
 
 from gossamer.gossip.messages import BlobRef
+from gossamer.netsim.world.queries import height_of
 from gossamer.netsim.world.world import World
 from gossamer.node.weights.mode import WeightsMode, WeightsNode
 from gossamer.p2p.transport import PeerId
@@ -30,7 +31,7 @@ def capture_weights(node: WeightsNode, weights: Weights) -> None:
     async def sum_partition(
         parent: bytes, partition: int, inputs: Sequence[tuple[PeerId, BlobRef, int]], trust
     ) -> object:
-        weights[node.mode.merger.head_height + 1] = {peer: weight for peer, _, weight in inputs}
+        weights[height_of(node) + 1] = {peer: weight for peer, _, weight in inputs}
         return await original(parent, partition, inputs, trust)
 
     host.sums.sum_partition = sum_partition  # type: ignore[method-assign, assignment]

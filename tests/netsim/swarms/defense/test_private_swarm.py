@@ -9,6 +9,7 @@ import trio
 
 from gossamer.common.errors import GossamerError
 from gossamer.gossip.reputation import NOT_ALLOWED
+from gossamer.netsim.world.queries import last_merge_of, merge_count_of
 from gossamer.netsim.world.world import World
 from gossamer.node.daemon.control.replies import make_advert, make_invite
 from gossamer.node.daemon.control.socket import MakeAdvert, MakeInvite
@@ -36,7 +37,7 @@ def test_private_swarm_merges_and_excludes_strangers() -> None:
             give_swarm_key(world, 0, 1)
             members = [await world.start(0), await world.start(1, bootstrap=0)]
             stranger = await world.start(2, bootstrap=0)
-            await until(lambda: all(node.mode.merges.count == 1 for node in members), seconds=90)
+            await until(lambda: all(merge_count_of(node) == 1 for node in members), seconds=90)
             assert len(global_weights_by_node(members)) == 1
             assert [node.contact.members.peers() for node in members] == [
                 [members[1].contact.local],
@@ -44,7 +45,7 @@ def test_private_swarm_merges_and_excludes_strangers() -> None:
             ]
             for node in members:
                 assert status_of(node).private
-                assert all(len(node.mode.merges.last.contributors) == 2 for node in members)
+                assert all(len(last_merge_of(node).contributors) == 2 for node in members)
             assert status_of(members[0]).refusals["swarm-key"] > 0
             outside = status_of(stranger)
             assert (outside.peers, outside.private) == ([], False)

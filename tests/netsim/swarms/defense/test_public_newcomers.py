@@ -12,6 +12,7 @@ from gossamer.gossip.merge.transfer import seeding
 from gossamer.netsim.world.adversaries import drifting
 from gossamer.netsim.world.determinism import sim_clock
 from gossamer.netsim.world.forgery import override
+from gossamer.netsim.world.queries import height_of
 from gossamer.netsim.world.world import stub_signer
 from gossamer.node.peers.joining import SpecFetcher
 from gossamer.p2p.streams.rpc import serve_calls
@@ -103,7 +104,7 @@ def test_a_full_swarm_refuses_strangers_but_not_former_members():
                 await fetcher.fetch_spec([f"{place.addresses[0]}/p2p/{place.peer}"], None, dht=False)
         late = await world.start(2, bootstrap=0)
         await trio.sleep(25)
-        assert late.mode.merger.head_height == 0
+        assert height_of(late) == 0
         assert "limit of 2 members" in late.contact.connections.problem
         assert late.contact.local not in founder.contact.members.peers()
         world.stop(1)

@@ -13,6 +13,8 @@ from gossamer.gossip.merge.rules.standings import ACCEPTED_TO_VOTE, ADMISSION_RO
 from gossamer.netsim.world import adversaries
 from gossamer.netsim.world.attackers import ROBUST_RUN_ATTACKERS
 from gossamer.netsim.world.forgery import override
+from gossamer.netsim.world.queries import global_weights_of, height_of, live_weights_of
+from gossamer.netsim.world.trainer import trainer_of
 from gossamer.node.history.run_history import RunHistory
 from gossamer.training.spec.defaults import for_strangers
 from tests.netsim.checked_world import with_merge
@@ -27,7 +29,7 @@ def peers_in(entries):
 
 
 def distance(node):
-    return (node.mode.merge_host.global_weights - node.mode.trainer.learner.optimum).square().mean()
+    return (global_weights_of(node) - trainer_of(node).learner.optimum).square().mean()
 
 
 @pytest.mark.parametrize("name", ROBUST_RUN_ATTACKERS)
@@ -195,7 +197,7 @@ async def cut_power_during_a_merge(world, acceptors):
     await merges(nodes, 2)
     while sum(map(has_accepted, nodes)) != acceptors:
         await trio.sleep(0.001)
-    height = max(node.mode.merger.head_height for node in nodes) + 1
+    height = max(height_of(node) for node in nodes) + 1
     for machine in world.machines:
         world.power_cut(machine.number)
     await trio.sleep(5)
@@ -205,7 +207,7 @@ async def cut_power_during_a_merge(world, acceptors):
 def test_members_that_lost_their_inputs_in_a_power_cut_finish_the_interrupted_merge():
     async def script(world):
         height, nodes = await cut_power_during_a_merge(world, acceptors=2)
-        await until(lambda: all(node.mode.merger.head_height > height for node in nodes), 30)
+        await until(lambda: all(height_of(node) > height for node in nodes), 30)
 
     run(script, spec=PUBLIC)
 
@@ -218,11 +220,11 @@ def test_members_that_were_away_are_not_missed_in_an_interrupted_merge(log_entri
         await merges(nodes[:3], 1)
         while sum(map(has_accepted, nodes[:3])) != 2:
             await trio.sleep(0.001)
-        height = nodes[0].mode.merger.head_height
+        height = height_of(nodes[0])
         for number in range(3):
             world.power_cut(number)
         nodes = await world.start_all()
-        await until(lambda: nodes[0].mode.merger.head_height > height, 60)
+        await until(lambda: height_of(nodes[0]) > height, 60)
         assert len(head(nodes[0]).contributors) == 3
         assert not [entry for entry in log_entries if entry["event"] == "objected to a merge"]
 
@@ -250,7 +252,7 @@ def test_members_do_not_object_to_a_record_that_they_have_accepted(monkeypatch):
     async def script(world):
         height, nodes = await cut_power_during_a_merge(world, acceptors=2)
         monkeypatch.setattr(SumAuditor, "doubts", doubts)
-        await until(lambda: any(node.mode.merger.head_height >= height for node in nodes), 300)
+        await until(lambda: any(height_of(node) >= height for node in nodes), 300)
         assert len(objectors) == 2
 
     run(script, spec=PUBLIC)
@@ -374,7 +376,7 @@ def test_a_member_may_be_far_ahead_in_the_merge_after_a_rollback():
             await node.mode.vote_rollback(1)
         await until(lambda: restored_height(head(nodes[0])), 60)
         await merges(nodes, 0)
-        learner = nodes[1].mode.trainer.learner
+        learner = trainer_of(nodes[1]).learner
         for node in nodes:
             node.hold_training()
         learner.write(5 * learner.read())
@@ -391,7 +393,7 @@ def ruining_sums(node):
 
     async def sum_partition(parent, partition, inputs, trust):
         result = await honest(parent, partition, inputs, trust)
-        if node.mode.merger.head_height < 12:
+        if height_of(node) < 12:
             return result
         data = host.values.recipe.outer.optimizer.codec.encode(
             torch.ones(host.values.partitions.size(partition))
@@ -424,7 +426,7 @@ def test_one_of_two_members_keeps_its_own_copy_and_says_so():
         await until(lambda: any("keeps training its own copy" in problem for problem in node.problems()), 120)
         for _ in range(6):
             await merges([node], 1)
-            assert (node.mode.trainer.read() - node.mode.trainer.learner.optimum).square().mean() < 0.3
+            assert (live_weights_of(node) - trainer_of(node).learner.optimum).square().mean() < 0.3
 
     run(script, machines=2)
 

@@ -6,6 +6,17 @@ from msgspec.structs import replace
 
 from gossamer.netsim.learners.quadratic import QuadraticProblem
 from gossamer.netsim.world.forgery import override
+from gossamer.netsim.world.queries import (
+    discarded_tokens_of,
+    head_of,
+    head_record_of,
+    last_merge_of,
+    merge_count_of,
+    merged_tokens_of,
+    voters_of,
+    wait_for_height,
+)
+from gossamer.netsim.world.trainer import trainer_of
 from gossamer.training.spec.defaults import for_strangers
 from gossamer.training.spec.recipe_rules import LATEST
 from tests.netsim.checked_world import merging_every, simulate
@@ -19,7 +30,7 @@ def run(script, spec=FRIENDS, machines=2, **options):
 
 
 def contributors(node):
-    return len(node.mode.merger.head_record.record.contributors)
+    return len(head_record_of(node).contributors)
 
 
 async def founder_and_two_volunteers(world):
@@ -44,7 +55,7 @@ def test_pair_goes_on_without_a_full_disk_and_takes_it_back(recipe):
         disk.capacity_bytes = capacity
         await until(lambda: contributors(healthy) == 2, 60)
         assert not healthy.mode.merger.warning
-        assert not sick.mode.merge_host.progress.discarded
+        assert not discarded_tokens_of(sick)
 
     run(script, replace(FRIENDS, recipe=recipe))
 
@@ -102,7 +113,7 @@ def test_volunteers_go_on_beside_a_keeper_when_the_founder_hangs_between_merges(
         volunteer = await world.start(2, bootstrap=0)
         await until(lambda: contributors(founder) == 2, 120)
         await trio.sleep(7)
-        assert founder.mode.merger.chain.current_round.members == {
+        assert voters_of(founder) == {
             founder.contact.local,
             keeper.contact.local,
         }
@@ -111,7 +122,7 @@ def test_volunteers_go_on_beside_a_keeper_when_the_founder_hangs_between_merges(
         if not keeper_can_store:
             world.machines[1].disk.capacity_bytes = 0
         tokens = volunteer.tokens
-        await until(lambda: volunteer.mode.merge_host.progress.merged > tokens, 900)
+        await until(lambda: merged_tokens_of(volunteer) > tokens, 900)
 
     run(script, for_strangers(merging_every(30, step_s=3)), machines=3)
 
@@ -127,7 +138,7 @@ def test_member_combines_the_branch_of_a_larger_side_that_cannot_merge():
         for machine in world.machines[1:]:
             machine.disk.capacity_bytes = 0
         world.network.heal()
-        await until(lambda: any(each.record.combines for each in alone.mode.merger.chain.records()), 400)
+        await until(lambda: any(each.record.combines for each in alone.mode.merge_chain().records()), 400)
 
     run(script, machines=3)
 
@@ -147,14 +158,14 @@ def test_lone_newcomer_neither_trains_nor_merges_until_the_only_holder_returns()
         friend = await lose_the_only_holder_during_the_download(world)
         world.fault_free_since_s = None
         await trio.sleep(10)
-        before = friend.step, friend.mode.merger.head
+        before = friend.step, head_of(friend)
         await trio.sleep(300)
-        assert (friend.step, friend.mode.merger.head) == before
+        assert (friend.step, head_of(friend)) == before
         assert any("keeps what it has downloaded" in problem for problem in friend.problems())
         world.network.set_bandwidth(world.machines[0].peer, up_bytes_per_s=1e6, down_bytes_per_s=1e6)
         await world.start(0)
         await until(lambda: contributors(friend) == 2, 300)
-        assert not any(each.record.combines for each in friend.mode.merger.chain.records())
+        assert not any(each.record.combines for each in friend.mode.merge_chain().records())
 
     run(script, problem=QuadraticProblem(dimension=8192))
 
@@ -163,7 +174,7 @@ def test_newcomers_begin_a_young_run_again_if_its_only_holder_is_gone():
     async def script(world):
         friend = await lose_the_only_holder_during_the_download(world)
         await world.start(2, bootstrap=1)
-        await until(lambda: friend.mode.merges.last and friend.mode.merges.last.contributed, 300)
+        await until(lambda: last_merge_of(friend) and last_merge_of(friend).contributed, 300)
 
     run(script, machines=3, problem=QuadraticProblem(dimension=8192))
 
@@ -175,17 +186,17 @@ def test_home_with_a_record_but_not_its_weights_merges_again():
         founder, friend = await world.start_all()
         await until(lambda: height(world, 1) == 2, 60)
         await world.leave(1)
-        chain = friend.mode.merger.chain
+        chain = friend.mode.merge_chain()
         await until(lambda: height(world, 0) == chain.current_round.height, 60)
         lost = founder.mode.merger.head_record
         await chain.add(lost)
         world.power_cut(0)
         friend = await world.start(1)
-        await until(lambda: friend.mode.merges.count > 1, 300)
-        assert [each.record.parent for each in friend.mode.merger.chain.records()].count(
+        await until(lambda: merge_count_of(friend) > 1, 300)
+        assert [each.record.parent for each in friend.mode.merge_chain().records()].count(
             lost.record.parent
         ) == 1
-        assert lost not in friend.mode.merger.chain.records()
+        assert lost not in friend.mode.merge_chain().records()
 
     run(script, replace(FRIENDS, recipe=3))
 
@@ -200,7 +211,7 @@ def test_member_with_ruined_weights_returns_to_the_global_ones_after_one_refusal
     async def script(world):
         healthy, sick = await world.start_all()
         await until(lambda: height(world, 1) == 3, 90)
-        learner, progress = sick.mode.trainer.learner, sick.mode.merge_host.progress
+        learner, progress = trainer_of(sick).learner, sick.mode.merge_host.progress
         learner.write(learner.read() * 1000)
         await until(lambda: progress.discarded["refused"], 90)
         assert progress.merges_missed == 1
@@ -215,7 +226,7 @@ def test_hung_volunteer_does_not_join_the_electorate_that_replaces_the_only_vote
         world.machines[2].compute.suspend()
         world.machines[0].disk.capacity_bytes, world.fault_free_since_s = 0, None
         await until(lambda: height(world, 1) > height(world, 0) + 1, 400)
-        assert hung.contact.local not in healthy.mode.merger.chain.current_round.members
+        assert hung.contact.local not in voters_of(healthy)
 
     run(script, for_strangers(FRIENDS), machines=3)
 
@@ -225,7 +236,7 @@ def test_the_only_voter_reports_a_device_that_hangs_between_merges(monkeypatch):
 
     async def script(world):
         founder = await world.start(0)
-        await until(lambda: founder.mode.merges.count, 100)
+        await until(lambda: merge_count_of(founder), 100)
         volunteer = await world.start(1, bootstrap=0)
         await trio.sleep(10)
         world.machines[0].compute.suspend()
@@ -238,7 +249,7 @@ def test_the_only_voter_reports_a_device_that_hangs_between_merges(monkeypatch):
 def test_late_heartbeat_of_a_connected_member_is_not_reported_as_a_wait():
     async def script(world):
         first, second = await world.start_all()
-        await first.mode.merges.wait_reported(1)
+        await wait_for_height(first, 1)
         override(first.contact.members.record_heartbeat, lambda *_, **__: None)
         await until(lambda: second.contact.local not in first.contact.swarm.alive(), 15)
         assert not first.mode.merger.waiting

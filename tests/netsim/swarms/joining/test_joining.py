@@ -16,6 +16,13 @@ from gossamer.netsim.learners.quadratic import Quadratic, QuadraticProblem
 from gossamer.netsim.world.attackers import CorruptingStore
 from gossamer.netsim.world.determinism import SimClock
 from gossamer.netsim.world.network import LinkModel, open_sim_network
+from gossamer.netsim.world.queries import (
+    global_weights_of,
+    height_of,
+    last_merge_of,
+    live_weights_of,
+    merge_count_of,
+)
 from gossamer.netsim.world.world import SimMachine, World
 from gossamer.node.costs import Costs
 from gossamer.node.status import WeightsDownload
@@ -73,7 +80,7 @@ def run_after_merges(main: Callable[[World], Awaitable[None]]) -> None:
             for _ in range(MEMBERS):
                 world.add_machine(costs=Costs(step_s=0.5))
             nodes = await world.start_all()
-            await until(lambda: all(node.mode.merges.count >= MERGES_BEFORE for node in nodes), seconds=600)
+            await until(lambda: all(merge_count_of(node) >= MERGES_BEFORE for node in nodes), seconds=600)
             await main(world)
             nursery.cancel_scope.cancel()
 
@@ -93,7 +100,7 @@ async def add_newcomer(world: World, bytes_per_s: float = LINK_BYTES_PER_S) -> t
 
 async def catch_up_slowdown(node: WeightsNode, start_s: float) -> float:
     """Wait for the global weights, and return the elapsed time as a multiple of the ideal transfer time."""
-    await until(lambda: node.mode.merge_host.global_weights is not None, seconds=120)
+    await until(lambda: global_weights_of(node) is not None, seconds=120)
     return (trio.current_time() - start_s) / (STATE_BYTES / LINK_BYTES_PER_S)
 
 
@@ -107,13 +114,13 @@ async def collect_arrivals(node: WeightsNode, arrivals: list[WeightsDownload]) -
 
 async def merges_until_contributing(node: WeightsNode) -> int:
     """Wait until ``node`` contributes to a merge, and return the number of merges that this took."""
-    first_height = node.mode.merger.head_height
+    first_height = height_of(node)
     await until(
-        lambda: node.mode.merges.last is not None and node.mode.merges.last.contributed,
+        lambda: last_merge_of(node) is not None and last_merge_of(node).contributed,
         seconds=120,
     )
-    assert node.mode.merges.last is not None
-    return node.mode.merges.last.height - first_height
+    assert last_merge_of(node) is not None
+    return last_merge_of(node).height - first_height
 
 
 def source_count(node: WeightsNode) -> int:
@@ -147,7 +154,7 @@ def test_newcomer_catches_up_while_merges_continue_during_its_download() -> None
     async def main(world: World) -> None:
         node, _ = await add_newcomer(world, bytes_per_s=STATE_BYTES / 20.0)
         await until(
-            lambda: node.mode.merges.last is not None and node.mode.merges.last.contributed,
+            lambda: last_merge_of(node) is not None and last_merge_of(node).contributed,
             seconds=60,
         )
         assert node.fetcher.bytes_fetched.total() < 1.5 * STATE_BYTES
@@ -181,7 +188,7 @@ def test_lying_holder_is_dropped_and_reported() -> None:
         assert await catch_up_slowdown(node, start_s) < 1.5
         assert node.contact.reputation.last_problem(liar.contact.local).startswith("hash")
         assert source_count(node) >= 3
-        assert bool(torch.isfinite(node.mode.trainer.read()).all())
+        assert bool(torch.isfinite(live_weights_of(node)).all())
         assert await merges_until_contributing(node) <= 2
 
     run_after_merges(main)

@@ -11,6 +11,7 @@ import trio
 from gossamer.netsim.learners.quadratic import Quadratic, QuadraticProblem
 from gossamer.netsim.world.determinism import SimClock
 from gossamer.netsim.world.network import LinkModel, open_sim_network
+from gossamer.netsim.world.queries import merge_count_of
 from gossamer.netsim.world.world import World
 from gossamer.training.spec.run_spec import parse_run_spec, run_id
 from tests.conftest import deterministic_run
@@ -38,7 +39,7 @@ async def merge_times(how, latecomers):
     async with open_sim_network(random.Random(1), link=link) as network, trio.open_nursery() as nursery:
         world = World(network, nursery, spec=SPEC, seed=1, learners=learner)
         founder = await world.start(world.add_machine().number)
-        await until(lambda: founder.mode.merges.count >= HEAD_START, seconds=600)
+        await until(lambda: merge_count_of(founder) >= HEAD_START, seconds=600)
         nodes = [await world.start(world.add_machine().number, bootstrap=0) for _ in range(latecomers)]
         merges = nodes[0].mode.merges
         await until(lambda: merges.last and len(merges.last.contributors) == 1 + latecomers, seconds=120)

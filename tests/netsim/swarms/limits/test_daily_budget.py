@@ -5,6 +5,7 @@ from __future__ import annotations
 import trio
 
 from gossamer.gossip.discovery.connection_manager import PAUSED_HELLO_WAIT_S
+from gossamer.netsim.world.queries import have_one_head, height_of
 from gossamer.netsim.world.world import World
 from gossamer.node.daemon.control.describe import describe
 from gossamer.node.daemon.network.daily_budget import DAY_S, BudgetKeeper
@@ -49,7 +50,7 @@ def test_node_over_budget_trains_alone_and_rejoins_after_midnight() -> None:
             assert traffic.bytes_sent - before.bytes_sent < 1000
             assert traffic.bytes_received - before.bytes_received < 1000
             assert limited.step - step > 9 * paused_s
-            assert limited.mode.merger.head_height >= 1
+            assert height_of(limited) >= 1
             status = describe(limited, ModelFacts(device="cpu", parameters=1, unit="byte"), name="sparing")
             assert status.problem == limited.contact.reputation.pause_reason
             assert status.problem.startswith("today's data budget is spent: ")
@@ -68,9 +69,9 @@ def test_node_over_budget_trains_alone_and_rejoins_after_midnight() -> None:
             nursery.cancel_scope.cancel()
         limited.contact.allowance = None  # With so small a budget, it would sit out most merges.
         # The node adopts the others' branch of the chain and contributes to their next merge.
-        await until(lambda: len({node.mode.merger.head for node in nodes}) == 1, seconds=30)
-        height = others[0].mode.merger.head_height
-        await until(lambda: all(node.mode.merger.head_height > height for node in nodes), seconds=90)
+        await until(lambda: have_one_head(nodes), seconds=30)
+        height = height_of(others[0])
+        await until(lambda: all(height_of(node) > height for node in nodes), seconds=90)
         last = others[0].mode.merger.head_record
         assert last is not None
         assert limited.contact.local in {entry.peer for entry in last.record.contributors}

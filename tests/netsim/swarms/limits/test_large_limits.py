@@ -4,6 +4,7 @@ import trio
 
 from gossamer.common.size_policy import Scale
 from gossamer.netsim.learners.quadratic import QuadraticProblem
+from gossamer.netsim.world.queries import height_of, is_merging
 from gossamer.node.node import STOP_TIMEOUT_S
 from tests.netsim.checked_world import simulate
 from tests.sim.departures import until
@@ -51,8 +52,8 @@ def test_a_closing_merge_that_cannot_end_in_time_is_skipped():
         leaving.blob_server.uplink_bytes_per_s = lambda: 625e3
         with trio.fail_after(30):
             await world.leave(1)
-        assert staying.mode.merger.head_height == 1
-        assert not staying.mode.merger.in_progress
+        assert height_of(staying) == 1
+        assert not is_merging(staying)
         assert leaving.checkpoints.step == leaving.step
 
     run(script, machines=2)

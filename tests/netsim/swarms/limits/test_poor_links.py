@@ -13,6 +13,14 @@ from gossamer.cli.views.status import status_text
 from gossamer.netsim.world.adversaries import sending_noise
 from gossamer.netsim.world.circuits import Route
 from gossamer.netsim.world.forgery import override
+from gossamer.netsim.world.queries import (
+    discarded_tokens_of,
+    have_one_model,
+    head_of,
+    head_record_of,
+    height_of,
+    merged_share_of,
+)
 from gossamer.netsim.world.world import World
 from gossamer.node.status import EMPTY_STATUS
 from gossamer.training.spec.defaults import for_strangers
@@ -90,9 +98,9 @@ def test_slow_uplink_hands_its_steps_over_and_does_not_set_the_pace():
         with trio.fail_after(60):
             for node in nodes:
                 await node.mode.wait_finished()
-        assert len({node.mode.merges.last.weights_hash for node in nodes}) == 1
-        assert nodes[3].mode.merge_host.progress.settled >= 0.95 * nodes[3].tokens
-        assert lost_tokens(nodes) == 0, [node.mode.merge_host.progress.discarded for node in nodes]
+        assert have_one_model(nodes)
+        assert merged_share_of(nodes[3]) >= 0.95
+        assert lost_tokens(nodes) == 0, [discarded_tokens_of(node) for node in nodes]
 
     # With this run id, the slow member also misses all heartbeats during the first merge.
     spec = tuning(steps=100)
@@ -128,7 +136,7 @@ def test_member_that_trickles_its_inputs_does_not_hold_up_the_others_and_keeps_i
 def test_newcomer_downloads_only_weights_takes_no_steps_meanwhile_and_contributes_at_once():
     async def script(world: World) -> None:
         nodes = [await world.start(0), await world.start(1, bootstrap=0)]
-        while nodes[0].mode.merger.head_height < 70:
+        while height_of(nodes[0]) < 70:
             await trio.sleep(1)
         set_uplinks(world, *[UPLINK / 5] * 3)
         await trio.sleep(10)
@@ -140,11 +148,9 @@ def test_newcomer_downloads_only_weights_takes_no_steps_meanwhile_and_contribute
             while newcomer.mode.merge_host.head == newcomer.mode.merge_host.genesis:
                 assert newcomer.step <= step + 1
                 await trio.sleep(0.1)
-            while newcomer.mode.merge_host.head != nodes[0].mode.merger.head:  # It replays the later updates.
+            while newcomer.mode.merge_host.head != head_of(nodes[0]):  # It replays the later updates.
                 await trio.sleep(0.1)
-        assert (
-            sum(ref.size for ref in newcomer.mode.merger.head_record.record.results) == 4 * PROBLEM.dimension
-        )
+        assert sum(ref.size for ref in head_record_of(newcomer).results) == 4 * PROBLEM.dimension
         assert contributions_of(world.machines[2], (await merges_during(nodes[0], 20))[:3])
         assert all(newcomer.contact.reputation.score(node.contact.local) == 100 for node in nodes)
 

@@ -43,7 +43,7 @@ def test_merges_wait_for_slow_steps() -> None:
         with trio.fail_after(100 * STEP_S):
             for node in nodes:
                 await node.mode.wait_finished()
-        chain = nodes[0].mode.merger.chain
+        chain = nodes[0].mode.merge_chain()
         record = chain.head_record
         while record is not None:
             assert len(record.record.contributors) == len(nodes), f"merge {record.record.height}"
@@ -62,7 +62,7 @@ def test_node_with_slow_steps_checkpoints_its_last_step_on_stop() -> None:
         assert all(node.checkpoints.step > 10 for node in nodes), "slow steps must not delay checkpoints"
         for number, node in enumerate(nodes):
             await world.leave(number)
-            assert node.checkpoints.step == node.mode.trainer.step
+            assert node.checkpoints.step == node.step
 
     assert simulate(script, machines=2, spec=SPEC, checked=False) == []
 
@@ -112,6 +112,6 @@ def test_unusable_checkpoint_is_skipped() -> None:
         await disk.write_atomic(f"{FOLDER}/{99:012d}-900-{blake3(data).hexdigest()}.safetensors", data)
         node = await world.start(1, bootstrap=0)
         await trio.sleep(5)
-        assert node.mode.trainer.step >= saved_step
+        assert node.step >= saved_step
 
     assert simulate(script, machines=2, spec=SPEC, checked=False) == []

@@ -6,6 +6,8 @@ import dataclasses
 
 import trio
 
+from gossamer.netsim.world.queries import last_merge_of, merged_share_of
+from gossamer.netsim.world.trainer import trainer_of
 from gossamer.netsim.world.world import World
 from gossamer.node.home.config import UPLINK_SHARE
 from gossamer.node.peers.contact import Allowance
@@ -35,7 +37,7 @@ def test_equal_members_merge_at_nearly_every_point_and_take_all_their_steps():
         assert len(records) >= 0.8 * STEPS / 4
         assert all(len(record.contributors) == 4 for record in records[2:])
         assert [node.step for node in nodes] == [STEPS] * 4
-        assert all(1.9 < node.mode.trainer.swarm_gain <= 2 for node in nodes)
+        assert all(1.9 < trainer_of(node).swarm_gain <= 2 for node in nodes)
 
     assert simulate(script, spec=SPEC) == []
 
@@ -51,7 +53,7 @@ def test_member_with_long_steps_contributes_without_setting_the_pace():
         assert slow.mode.pace.status().is_slow
         assert 3 <= merges_with(records, world.machines[3]) < len(records) / 3
         assert slow.step >= 0.7 * 0.1 * STEPS
-        assert slow.mode.merge_host.progress.settled >= 0.9 * slow.tokens
+        assert merged_share_of(slow) >= 0.9
 
     assert simulate(script, spec=SPEC) == []
 
@@ -92,7 +94,7 @@ def test_survivors_finish_after_a_crash():
         world.kill(2)
         duration_s, _ = await run_to_end(nodes[:2])
         assert duration_s < 0.9 * RUN_S
-        assert 1.3 < nodes[0].mode.trainer.swarm_gain < 1.5
+        assert 1.3 < trainer_of(nodes[0]).swarm_gain < 1.5
 
     assert simulate(script, machines=3, spec=SPEC) == []
 
@@ -136,6 +138,6 @@ def test_member_with_a_slow_uplink_contributes_without_setting_the_pace():
         assert len(records) >= 0.5 * STEPS / 4
         assert 3 <= merges_with(records, world.machines[2]) < len(records) / 3
         assert nodes[2].mode.pace.status().own_limit == "uplink"
-        assert nodes[2].mode.merges.last.contributed
+        assert last_merge_of(nodes[2]).contributed
 
     assert simulate(script, machines=3, spec=SPEC, checked=False, problem=LARGER) == []

@@ -17,6 +17,8 @@ from gossamer.netsim.checkers.swarm import FinalAgreement
 from gossamer.netsim.learners.quadratic import Quadratic, QuadraticProblem
 from gossamer.netsim.world.determinism import SimClock
 from gossamer.netsim.world.network import LinkModel, open_sim_network
+from gossamer.netsim.world.queries import global_weights_of, wait_for_recovery
+from gossamer.netsim.world.trainer import trainer_of
 from gossamer.netsim.world.world import World
 from gossamer.node.costs import Costs
 from gossamer.node.history.run_history import RunHistory
@@ -283,10 +285,10 @@ def test_a_dropped_branch_is_counted_announced_kept_and_read_again(limits, log_e
         ada = await friends.world.start(ADA)
         await trio.sleep(1)
         assert friends.dropped() == [pytest.approx(friends.steps[ADA], rel=0.05), 0]
-        weights, _ = await branch_weights(ada.runtime.disk, 1, ada.mode.trainer.in_background)
+        weights, _ = await branch_weights(ada.runtime.disk, 1, trainer_of(ada).in_background)
         assert friends.kept(ADA, weights) == pytest.approx(1, abs=0.02)
         with pytest.raises(GossamerError, match="no branch with the number 2"):
-            await branch_weights(ada.runtime.disk, 2, ada.mode.trainer.in_background)
+            await branch_weights(ada.runtime.disk, 2, trainer_of(ada).in_background)
 
     run(script, [2, 2], RELEASED, limits)
 
@@ -382,7 +384,7 @@ def test_a_downloaded_branch_is_combined_after_its_member_has_left(slow_comparis
         other, deciding = sorted(friends.world.machines, key=lambda machine: machine.peer in slow_comparisons)
         friends.world.power_cut(other.number)
         await trio.sleep(HOLD_S + 80)
-        assert friends.kept(other.number, deciding.node.mode.merge_host.global_weights) > 0.1
+        assert friends.kept(other.number, global_weights_of(deciding.node)) > 0.1
 
     run(script, [4, 4])
 
@@ -421,7 +423,7 @@ def test_a_combination_is_fetched_again_after_its_weights_are_lost():
         assert ada.merger.head_record.record.combines
         await friends.world.leave(ADA)
         await disk.delete(*disk.files_in(FOLDER))
-        await (await friends.world.start(ADA)).mode.merges.wait_recovered(30)
+        await wait_for_recovery(await friends.world.start(ADA), 30)
         assert friends.modes[ADA].merge_host.head == ada.merger.head
 
     run(script, [2, 2], replace(SPEC, train=replace(SPEC.train, steps=40)))

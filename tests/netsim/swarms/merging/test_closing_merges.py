@@ -9,6 +9,8 @@ from msgspec.structs import replace
 from gossamer.gossip.merge.rules.blob_sizes import Precision
 from gossamer.netsim.learners.quadratic import QuadraticProblem
 from gossamer.netsim.world.forgery import override
+from gossamer.netsim.world.queries import global_weights_of, have_one_model, head_record_of
+from gossamer.netsim.world.trainer import trainer_of
 from gossamer.netsim.world.world import without_snapshots
 from gossamer.training.spec.defaults import default_run, for_strangers
 from gossamer.training.spec.recipe_rules import LATEST
@@ -37,7 +39,7 @@ def track_progress(world, *, frozen=slice(0)):
 
     class Observer:
         def started(self, machine):
-            trainer = machine.node.mode.trainer.learner
+            trainer = trainer_of(machine.node).learner
 
             def run_slice(honest, steps):
                 before = trainer.read()
@@ -57,13 +59,13 @@ def track_progress(world, *, frozen=slice(0)):
 
 
 def error_of(node, world, expected):
-    moved = node.mode.merge_host.global_weights - world.initial
+    moved = global_weights_of(node) - world.initial
     return ((moved - expected).norm() / expected.norm()).item()
 
 
 async def finish(nodes):
     await until(lambda: all(node.phase == "finished" for node in nodes), 600)
-    assert len({node.mode.merges.last.weights_hash for node in nodes}) == 1
+    assert have_one_model(nodes)
 
 
 def sizes(refs):
@@ -95,7 +97,7 @@ def test_single_merge_is_the_mean_of_the_members_progress(recipe, public, low, h
     async def script(world):
         changes = track_progress(world)
         nodes = await world.start_all()
-        nodes[1].mode.volunteering.insist()  # Both must take the same number of steps.
+        nodes[1].mode.train_alone()  # Both must take the same number of steps.
         await finish(nodes)
         assert low <= error_of(nodes[0], world, sum(changes) / 2) < high
 
@@ -126,7 +128,7 @@ def test_values_that_nobody_trains_never_move():
     async def script(world):
         track_progress(world, frozen=frozen)
         await finish(nodes := await world.start_all())
-        result = nodes[0].mode.merge_host.global_weights
+        result = global_weights_of(nodes[0])
         assert torch.equal(result[frozen], world.initial[frozen])
         assert not torch.equal(result, world.initial)
 
@@ -175,7 +177,7 @@ def test_slow_links_close_in_fewer_bits_with_every_member(uplinks, precision):
     async def script(world):
         limit_uplinks(world, *uplinks)
         await finish(nodes := await world.start_all())
-        record, shape = nodes[0].mode.merger.head_record.record, nodes[0].mode.merge_host.shape
+        record, shape = head_record_of(nodes[0]), nodes[0].mode.merge_host.shape
         assert [sizes(each.inputs) for each in record.contributors] == 3 * [shape.updates_at(precision)]
         assert sizes(record.updates) == shape.updates_at(precision)
 

@@ -8,6 +8,7 @@ from benchmarks.merge.latency import LATENCY_S, Case, measure
 from gossamer.gossip.blobs.manifests import FOLDER
 from gossamer.gossip.merge.rounds.adopter import UPDATES_RETAINED, UPDATES_RETAINED_MAX
 from gossamer.netsim.learners.quadratic import QuadraticProblem
+from gossamer.netsim.world.queries import last_merge_of
 from gossamer.node.estimates.write_sizes import WRITTEN_EVERY
 from gossamer.node.weights.drivers import SLICE_S
 from gossamer.training.spec.run_spec import parse_run_spec
@@ -36,7 +37,7 @@ STATE_BYTES = 8 * PROBLEM.dimension
 
 
 def height(machine):
-    last = machine.weights_node and machine.weights_node.mode.merges.last
+    last = machine.weights_node and last_merge_of(machine.weights_node)
     return last.height if last else 0
 
 
@@ -44,7 +45,7 @@ async def contributes(world, machine, *, within_s):
     """Wait until ``machine`` is in a new merge."""
     before = max(map(height, world.machines))
     await until(
-        lambda: height(machine) > before and machine.weights_node.mode.merges.last.contributed,
+        lambda: height(machine) > before and last_merge_of(machine.weights_node).contributed,
         seconds=within_s,
     )
 

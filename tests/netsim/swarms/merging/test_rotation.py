@@ -7,6 +7,14 @@ import trio
 from gossamer.gossip.merge.rules.record import tokens_of
 from gossamer.gossip.merge.rules.work import work_of
 from gossamer.netsim.world.forgery import override
+from gossamer.netsim.world.queries import (
+    discarded_tokens_of,
+    global_weights_of,
+    head_record_of,
+    is_merging,
+    merged_tokens_of,
+    wait_for_recovery,
+)
 from gossamer.node.history.tally import MergeCounter
 from gossamer.node.model.stored_weights import MergeReplay, open_store
 from tests.netsim.marked_swarm import FOUR_SHARDS, simulate_marked
@@ -20,8 +28,8 @@ def rotating(script, keys=FOUR_SHARDS, **options):
 
 def merged_steps(swarm, node):
     """Return the steps that ``node``, a process of the last machine, reports, and check them against the weights."""
-    reported = node.mode.merge_host.progress.merged // node.spec.train.batch
-    assert reported <= swarm.steps_in(node.mode.merge_host.global_weights, LAST)
+    reported = merged_tokens_of(node) // node.spec.train.batch
+    assert reported <= swarm.steps_in(global_weights_of(node), LAST)
     return reported
 
 
@@ -48,7 +56,7 @@ def test_member_that_stops_leaves_its_steps_in_every_shard(is_mid_merge):
         node = swarm.node(LAST)
         await swarm.merges(3)
         await trio.sleep(1)
-        while is_mid_merge and not any(swarm.node(each).mode.merger.in_progress for each in range(3)):
+        while is_mid_merge and not any(is_merging(swarm.node(each)) for each in range(3)):
             await trio.sleep(0.01)
         await swarm.world.leave(LAST)
         assert merged_steps(swarm, node) == swarm.taken(LAST)
@@ -76,7 +84,7 @@ def test_restart_keeps_the_steps_of_the_checkpoint_in_every_shard(is_large, merg
         for _ in range(7):
             await swarm.merges(1)
             merged_steps(swarm, node)
-        assert swarm.registry.found_in(node.mode.merge_host.global_weights)[saved].all()
+        assert swarm.registry.found_in(global_weights_of(node))[saved].all()
 
     rotating(script, is_large=is_large)
 
@@ -91,9 +99,9 @@ def test_member_with_a_slow_uplink_hands_over_every_shard():
         while len(handed_over) < node.mode.shape.partitions or merged_steps(swarm, node) < taken:
             await swarm.merges(1)
             merged_steps(swarm, node)
-            record = swarm.node(0).mode.merger.head_record.record
+            record = head_record_of(swarm.node(0))
             handed_over.update(*(each.moved for each in record.contributors if each.holder))
-        assert not node.mode.merge_host.progress.discarded
+        assert not discarded_tokens_of(node)
 
     rotating(script, f'{FOUR_SHARDS}\nouter.wire = "fp32"', dimension=49152, step_s=(0.5, 0.5, 0.5))
 
@@ -114,7 +122,7 @@ def test_weights_in_the_chain_add_up_to_the_tokens_and_the_hash_is_that_of_an_ex
         assert (await mode.weights("anchor")).hash.hex() == mode.merges.last.weights_hash
         node = swarm.node(LAST)
         await swarm.world.leave(LAST)
-        claimed = tokens_of(node.contact.local, node.mode.merger.chain.records())
+        claimed = tokens_of(node.contact.local, node.mode.merge_chain().records())
         assert claimed // node.spec.train.batch == swarm.taken(LAST)
 
     rotating(script)
@@ -142,12 +150,12 @@ def test_last_merge_is_rebuilt_from_the_disk_alone():
     async def script(swarm):
         await swarm.merges(6)
         await trio.sleep(1)
-        before = swarm.node(0).mode.merge_host.global_weights
+        before = global_weights_of(swarm.node(0))
         for number in range(2):
             swarm.world.power_cut(number)
         node = await swarm.world.start(0)
-        await node.mode.merges.wait_recovered(60)
-        assert torch.equal(node.mode.merge_host.global_weights, before)
+        await wait_for_recovery(node, 60)
+        assert torch.equal(global_weights_of(node), before)
 
     rotating(script, step_s=(1.0, 1.0))
 

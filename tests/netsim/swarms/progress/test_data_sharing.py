@@ -5,6 +5,7 @@ from functools import partial
 import pytest
 import trio
 
+from gossamer.netsim.world.queries import global_weights_of, last_merge_of, settled_tokens_of
 from gossamer.node.runtime import NodeOptions
 from gossamer.node.status import EMPTY_STATUS
 from gossamer.training.data.batches.labelled import LabelledData
@@ -57,7 +58,7 @@ async def finish(world):
     nodes = await world.start_all()
     for node in nodes:
         await node.mode.wait_finished()
-    return nodes, nodes[0].mode.merge_host.global_weights, trio.current_time(), list(map(reading_of, nodes))
+    return nodes, global_weights_of(nodes[0]), trio.current_time(), list(map(reading_of, nodes))
 
 
 def loss_on(examples, spec, weights):
@@ -81,7 +82,7 @@ def test_a_member_with_little_data_neither_memorizes_it_nor_delays_the_others():
     assert time_s <= independent_time_s + 1
     for node in nodes:
         assert node.step >= STEPS
-        assert node.mode.merges.last.contributed
+        assert last_merge_of(node).contributed
 
 
 def test_a_member_with_little_data_can_ask_to_have_it_learned(monkeypatch):
@@ -106,6 +107,6 @@ def test_a_member_that_skips_steps_accepts_weights_far_larger_than_its_own(every
     spec = SPEC.replace("learning_rate = 0.01", "learning_rate = 0.05")
     spec = spec.replace("every_steps = 20", f"every_steps = {every_steps}")
     nodes, *_ = Swarm([data_of(20_000), data_of(4, seed=2)], spec=spec).run(finish)
-    assert [len(node.mode.merges.last.contributors) for node in nodes] == [2, 2]
+    assert [len(last_merge_of(node).contributors) for node in nodes] == [2, 2]
     assert [node.contact.refusals() for node in nodes] == [{}, {}]
-    assert nodes[1].mode.merge_host.progress.settled == nodes[1].tokens
+    assert settled_tokens_of(nodes[1]) == nodes[1].tokens

@@ -5,6 +5,7 @@ import trio
 from msgspec.structs import replace
 
 from gossamer.common.errors import GossamerError
+from gossamer.netsim.world.trainer import trainer_of
 from tests.netsim.checked_world import SPEC, merging_every, simulate
 from tests.netsim.swarms.node_status import status_of
 
@@ -25,11 +26,11 @@ def test_deadline_outlasts_restarts_and_the_member_that_asked():
         await trio.sleep(5)
         node = await world.start(1)
         await trio.sleep_until(end_s - 100)
-        assert node.mode.trainer.stage[0] == pytest.approx(RUN.train.steps / 2, rel=0.2)
+        assert trainer_of(node).stage[0] == pytest.approx(RUN.train.steps / 2, rel=0.2)
         assert status_of(node).remaining_s == pytest.approx(100, abs=10)
         await node.mode.wait_finished()
         assert -12 < trio.current_time() - end_s < LATE_S
-        assert node.mode.trainer.stage[1] > 0.98 * RUN.train.steps
+        assert trainer_of(node).stage[1] > 0.98 * RUN.train.steps
 
     assert simulate(script, machines=2, spec=RUN, step_s=2) == []
 
@@ -40,7 +41,7 @@ def test_run_ends_at_the_earliest_time_that_half_agree_to():
         await trio.sleep(15)
         assert nodes[0].mode.request_finish(cancel=False, in_s=5).ends_in_s is None
         await trio.sleep(15)
-        assert all(node.mode.trainer.stage[0] < 20 for node in nodes)
+        assert all(trainer_of(node).stage[0] < 20 for node in nodes)
         assert nodes[1].mode.request_finish(cancel=False, in_s=40).ends_in_s == pytest.approx(40)
         for node in nodes:
             await node.mode.wait_finished()

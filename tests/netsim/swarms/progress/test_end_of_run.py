@@ -10,6 +10,13 @@ import trio
 from gossamer.cli.main import main
 from gossamer.common.errors import GossamerError
 from gossamer.netsim.run.trained_swarm import LinkSpec, train_swarm
+from gossamer.netsim.world.queries import (
+    has_unmerged_steps,
+    have_one_model,
+    last_merge_of,
+    merged_tokens_of,
+    settled_tokens_of,
+)
 from gossamer.node.base.base import spec_based_on
 from gossamer.node.history.run_history import RunHistory
 from gossamer.node.history.training_record import training_record
@@ -40,13 +47,13 @@ def swarm_of(*speeds, spec=RECIPE):
 async def finish(*nodes):
     for node in nodes:
         await node.mode.wait_finished()
-    assert len({node.mode.merges.last.weights_hash for node in nodes}) == 1
+    assert have_one_model(nodes)
 
 
 def record_of(node):
     history = RunHistory()
     history.observe(status_of(node))
-    history.count_merges(node.mode.merger.chain, node.spec)
+    history.count_merges(node.mode.merge_chain(), node.spec)
     return training_record(history, None)
 
 
@@ -58,7 +65,7 @@ def test_majority_waits_for_a_slow_members_data():
         assert status_of(fast).remaining_s == pytest.approx(STEPS / 2, rel=0.2)
         assert sum(fast.mode.trainer.stage) / 2 == pytest.approx(slow.step, abs=3)
         await finish(*nodes)
-        assert slow.mode.merge_host.progress.settled >= STEPS * BATCH
+        assert settled_tokens_of(slow) >= STEPS * BATCH
         return record_of(fast)
 
     record = swarm_of(0.5, 0.5, 0.1, spec=RECIPE.replace("every_steps = 10", "every_steps = 2")).run(script)
@@ -100,7 +107,7 @@ def test_a_member_that_stays_paused_is_given_up():
         world.pause(1)
         await until(lambda: status_of(fast).pace.waits_for is None, 10)
         await finish(fast, slow)
-        assert not slow.mode.merge_host.progress.has_unmerged_steps
+        assert not has_unmerged_steps(slow)
         return record_of(fast)
 
     record = swarm_of(0.5, 0.1, spec=RECIPE.replace("[train]", "[train]\nslowdown_max = 6")).run(script)
@@ -123,7 +130,7 @@ def test_run_waits_for_the_share_of_a_member_that_is_away(how):
         assert slow.contact.local[-8:] in fast.current_problem()
         slow = slow if how == "paused" else await world.start(1)
         await finish(fast, slow)
-        assert slow.mode.merge_host.progress.merged >= 0.95 * STEPS * BATCH
+        assert merged_tokens_of(slow) >= 0.95 * STEPS * BATCH
 
     swarm_of(0.5, 0.2).run(script)
 
@@ -138,7 +145,7 @@ def test_half_of_the_members_can_finish_sooner():
         assert nodes[1].mode.request_finish(cancel=False).votes == 2
         await finish(*nodes)
         assert nodes[2].step < 30
-        assert len(nodes[2].mode.merges.last.contributors) == 3
+        assert len(last_merge_of(nodes[2]).contributors) == 3
         assert all("asked to finish" in status_of(node).stop_reason for node in nodes)
 
     swarm_of(0.5, 0.5, 0.1).run(script)
@@ -148,7 +155,7 @@ def test_half_of_the_members_can_finish_sooner():
 def test_members_that_lose_each_other_finish_and_say_so(spec):
     async def script(world):
         nodes = await world.start_all()
-        await until(lambda: nodes[1].mode.merge_host.progress.settled, 100)
+        await until(lambda: settled_tokens_of(nodes[1]), 100)
         world.network.cut(*([machine.peer] for machine in world.machines))
         for node, other in (nodes, nodes[::-1]):
             await finish(node)

@@ -14,6 +14,8 @@ from gossamer.netsim.learners.quadratic import Quadratic, QuadraticProblem
 from gossamer.netsim.world import adversaries
 from gossamer.netsim.world.determinism import SimClock
 from gossamer.netsim.world.network import HOME_LINK, open_sim_network
+from gossamer.netsim.world.queries import have_one_head
+from gossamer.netsim.world.trainer import trainer_of
 from gossamer.netsim.world.world import World
 from gossamer.node.costs import Costs
 from gossamer.node.progress.readings import Reading
@@ -85,8 +87,8 @@ def read_in(spec, speeds, script=World.start_all):
                 nodes = await script(world)
                 for node in nodes:
                     await node.mode.wait_finished()
-            assert len({node.mode.merger.head for node in nodes}) == 1
-            assert all(node.mode.trainer.stage[1] >= 0.9 * STEPS for node in nodes)  # The rate has decayed.
+            assert have_one_head(nodes)
+            assert all(trainer_of(node).stage[1] >= 0.9 * STEPS for node in nodes)  # The rate has decayed.
             assert {reason for node in nodes for reason in node.contact.refusals()} <= ROUTINE
             nursery.cancel_scope.cancel()
 
@@ -138,7 +140,7 @@ def test_a_member_makes_up_for_the_steps_that_its_friend_cannot_merge(fault):
         else:
             world.network.split(lambda peer: peer == node.contact.local)
         await node.mode.wait_finished()
-        merged = sum(entry.tokens for entry in node.mode.merger.chain.current_round.work)
+        merged = sum(entry.tokens for entry in node.mode.merge_chain().current_round.work)
         assert 0.97 <= merged / SEQUENCES <= 1.05
         return [node]
 
@@ -163,7 +165,7 @@ def test_the_gain_is_what_slow_members_add_to_the_batch_of_a_fast_one(recipe, ba
         await trio.sleep(3)
         for _ in range(6):
             await trio.sleep(1)
-            gains.extend(node.mode.trainer.swarm_gain for node in nodes)
+            gains.extend(trainer_of(node).swarm_gain for node in nodes)
         return nodes
 
     read_in(spec_with(1, recipe=recipe), [12, 2, 2], script)
@@ -183,7 +185,7 @@ def test_the_decay_completes_in_rotation_although_the_turnout_changes(ends_in_s)
         if ends_in_s:
             node.mode.request_finish(cancel=False, in_s=ends_in_s)
         await node.mode.wait_finished()
-        assert learning_rate(optimizer, STEPS, node.mode.trainer.stage[0]) < 0.07 * optimizer.learning_rate
+        assert learning_rate(optimizer, STEPS, trainer_of(node).stage[0]) < 0.07 * optimizer.learning_rate
         return [node]
 
     read_in(spec, [1, 1, 1], script)
@@ -211,7 +213,7 @@ def test_members_come_and_go_and_the_founder_leaves():
 def test_the_reading_of_proven_newcomers_counts_behind_a_single_founder():
     async def script(world):
         founder = await world.start(0)
-        await founder.mode.merger.chain.extended.wait()
+        await founder.mode.merge_chain().extended.wait()
         return [founder, *[await world.start(number, bootstrap=0) for number in (1, 2, 3)]]
 
     seen = read_in(for_strangers(spec_with(1)), [1] * 4, script)

@@ -3,6 +3,7 @@
 import pytest
 import trio
 
+from gossamer.netsim.world.queries import head_of, height_of
 from gossamer.netsim.world.world import World
 from tests.netsim.checked_world import merging_every, simulate
 
@@ -20,13 +21,13 @@ def test_swarm_recovers_from_power_cut_between_accept_and_commit(seed: int) -> N
         with trio.fail_after(80):
             while any(node.mode.merger.member._state.accepted is None for node in nodes):
                 await trio.sleep(0.01)
-        assert all(node.mode.merger.head_height == 0 for node in nodes)
+        assert all(height_of(node) == 0 for node in nodes)
         for machine in world.machines:
             world.power_cut(machine.number)
             world.switch_on(machine.number)
         await trio.sleep(25)
-        heads = {machine.node.mode.merger.head for machine in world.machines if machine.node is not None}
+        heads = {head_of(machine.node) for machine in world.machines if machine.node is not None}
         assert len(heads) == 1
-        assert min(machine.node.mode.merger.head_height for machine in world.machines if machine.node) >= 1
+        assert min(height_of(machine.node) for machine in world.machines if machine.node) >= 1
 
     assert simulate(script, seed=seed, spec=merging_every(10)) == []

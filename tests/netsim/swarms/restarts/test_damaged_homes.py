@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 import trio
 
+from gossamer.netsim.world.queries import global_weights_of, unmerged_tokens_of
 from gossamer.netsim.world.world import World
 from gossamer.node.state.checkpoints import FOLDER as CHECKPOINTS
 from gossamer.node.weights.mode import WeightsMode, WeightsNode
@@ -21,18 +22,13 @@ async def wait_for_merge(world: World, number: int, height: int) -> WeightsNode:
     return node
 
 
-def unmerged_tokens(node: WeightsNode) -> int:
-    """Return the number of tokens that ``node`` has trained on since the last merge."""
-    return node.mode.trainer.tokens - node.mode.merge_host.progress.settled
-
-
 @pytest.mark.parametrize("damaged", [CHECKPOINTS, "merges/records"])
 def test_unmerged_progress_survives_one_damaged_file(damaged: str) -> None:
     async def script(world: World) -> None:
         await world.start_all()
         node = await wait_for_merge(world, 2, 1)
         await trio.sleep(45)
-        before = unmerged_tokens(node)
+        before = unmerged_tokens_of(node)
         await node.mode.checkpointer.take()
         world.kill(2)  # A clean stop would merge the progress.
         await world.machines[2].ended.wait()
@@ -41,9 +37,9 @@ def test_unmerged_progress_survives_one_damaged_file(damaged: str) -> None:
         restarted = await world.start(2)
         assert isinstance(restarted.mode, WeightsMode)
         with trio.fail_after(60):
-            while restarted.mode.merge_host.global_weights is None:
+            while global_weights_of(restarted) is None:
                 await trio.sleep(0.05)
-        assert unmerged_tokens(restarted) > 0.7 * before
+        assert unmerged_tokens_of(restarted) > 0.7 * before
         assert restarted.mode.checkpointer.resumed is not None
         assert not restarted.mode.checkpointer.resumed.state, "a copy of the model would stay in memory"
 

@@ -18,6 +18,7 @@ import msgspec
 import pytest
 import trio
 
+from gossamer.netsim.world.queries import last_merge_of
 from gossamer.netsim.world.world import World
 from gossamer.node.weights.merging.host import Adoption
 from gossamer.node.weights.mode import WeightsNode
@@ -91,7 +92,7 @@ class Trial:
     def _done(self, world: World) -> bool:
         # A member that sums incorrectly is banned, and merges alone from then on.
         nodes = [machine.weights_node for machine in world.machines if machine.number != self.liar]
-        return all(node is not None and node.phase == "finished" and node.mode.merges.last for node in nodes)
+        return all(node is not None and node.phase == "finished" and last_merge_of(node) for node in nodes)
 
     async def _until(self, condition: Callable[[], bool]) -> None:
         with trio.fail_after(DONE_S):
