@@ -190,7 +190,7 @@ def test_core_must_stay_converged_until_the_end(
     modes = [StubMode() for _ in world.machines]
     for machine, mode in zip(world.machines, modes, strict=True):
         machine.weights_node = SimpleNamespace(mode=mode)
-    checker = FinalAgreement(world, lambda *failure: failures.append(failure))
+    checker = FinalAgreement(world, lambda *failure: failures.append(failure), healing_s_max=0.0)
     world.core = (0, 1, 2)
     for now_s in range(101):
         for merges, takers in ((all_take, modes), (only_one_takes, modes[:1])):
@@ -209,7 +209,7 @@ def test_frequent_merges_leave_time_to_repair_a_fork_from_before_the_phase(recip
     world.core = (0, 1)
     for machine in world.machines:
         machine.weights_node = SimpleNamespace(mode=StubMode())
-    checker = FinalAgreement(world, lambda *failure: failures.append(failure))
+    checker = FinalAgreement(world, lambda *failure: failures.append(failure), healing_s_max=0.0)
     merger = world.machines[0].weights_node.mode.merger
     for now_s in range(fails_at_s + 1):
         assert not failures
@@ -230,7 +230,7 @@ def test_the_core_may_catch_up_with_merges_from_before_the_phase(
     world: Any = world_of(3)
     world.spec = SPEC
     world.core = ()
-    checker = FinalAgreement(world, lambda *failure: failures.append(failure))
+    checker = FinalAgreement(world, lambda *failure: failures.append(failure), healing_s_max=0.0)
     modes = [StubMode() for _ in world.machines]
     for machine, mode in zip(world.machines, modes, strict=True):
         mode.merger.chain = StubChain()

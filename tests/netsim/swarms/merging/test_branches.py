@@ -258,7 +258,8 @@ def test_a_stranger_that_has_finished_alone_returns_to_the_others():
         await trio.sleep(120)
         assert [mode.has_final_merge() for mode in friends.modes] == [True, False, False]
         world.network.heal()
-        world.core, checker = (ADA, BO, CY), FinalAgreement(world, lambda *failure: failures.append(failure))
+        world.core = (ADA, BO, CY)
+        checker = FinalAgreement(world, lambda *failure: failures.append(failure), healing_s_max=0.0)
         checker.attach(world.machines[BO], world.machines[BO].node)
         with trio.fail_after(400):
             while friends.modes[ADA].merge_host.head != friends.modes[BO].merge_host.head:
