@@ -15,6 +15,7 @@ from gossamer.netsim.checkers import task_census
 from gossamer.netsim.checkers.disks import LAG_S_MAX
 from gossamer.netsim.checkers.swarm import COMMIT_S, OFF_S
 from gossamer.netsim.world.attackers import ATTACKERS
+from gossamer.netsim.world.queries import head_of, height_of, live_weights_of
 from gossamer.netsim.world.world import World
 from gossamer.node.node import STOP_TIMEOUT_S
 from gossamer.node.state.checkpoints import FOLDER as CHECKPOINTS
@@ -93,7 +94,7 @@ async def a_long_partition(world: World) -> None:
     left, right = ([machine.peer for machine in world.machines[half::2]] for half in range(2))
     world.network.cut(left, right)
     await trio.sleep(150)
-    heads = {machine.node.mode.merger.head for machine in world.machines if machine.node is not None}
+    heads = {head_of(machine.node) for machine in world.machines if machine.node is not None}
     assert len(heads) == 2
     world.network.heal()
     world.fault_free_since_s = trio.current_time()
@@ -316,7 +317,7 @@ async def merges_never_due(world: World) -> None:
 async def core_never_agrees(world: World) -> None:
     nodes = await world.start_all()
     await trio.sleep(15)
-    nodes[1].mode.merger.chain.head = b"x" * 32
+    nodes[1].mode.merge_chain().head = b"x" * 32
     world.core = (0, 1)
     await trio.sleep(1)
 
@@ -377,7 +378,7 @@ def test_irrefutable_wrong_sum_is_not_a_failure() -> None:
         world.machines[3].corrupt = ATTACKERS["wrong-sums"].corrupt
         await world.start_all()
         await trio.sleep(45)
-        heights.update(m.node.mode.merger.head_height for m in world.machines[:3] if m.node is not None)
+        heights.update(height_of(m.node) for m in world.machines[:3] if m.node is not None)
 
     for replicas in (1, 2):
         heights: set[int] = set()
@@ -390,7 +391,7 @@ def test_checkers_do_not_change_the_simulation() -> None:
 
     async def script(world: World) -> None:
         await crashes_and_restarts(world)
-        weights = torch.cat([m.node.mode.trainer.read() for m in world.machines if m.node is not None])
+        weights = torch.cat([live_weights_of(m.node) for m in world.machines if m.node is not None])
         ends.append((weights.numpy().tobytes(), world.network.deliveries, trio.current_time()))
 
     simulate(script, spec=OFTEN)

@@ -8,6 +8,7 @@ import trio
 
 from gossamer.gossip.merge.messages import REJOIN_PROTOCOL
 from gossamer.gossip.merge.paxos.departures import DEPARTURES
+from gossamer.netsim.world.queries import is_merging
 from gossamer.training.spec.defaults import default_run
 from tests.netsim.checked_world import LONG_STEP_S, merging_every, simulate, with_merge
 from tests.sim.departures import (
@@ -61,7 +62,7 @@ def test_stop_during_a_merge_and_quick_return_cause_no_timeout(seed):
         await start_and_merge(world)
         for _ in range(4):
             number = rng.randrange(2)
-            await until(lambda: world.machines[0].node.mode.merger.in_progress, PROMPTLY_S)
+            await until(lambda: is_merging(world.machines[0].node), PROMPTLY_S)
             await trio.sleep(rng.uniform(0, 0.4))
             await world.leave(number)
             await trio.sleep(rng.choice([0, 6]))

@@ -7,6 +7,7 @@ from msgspec.structs import replace
 from gossamer.gossip.membership.states import STUCK
 from gossamer.netsim.checkers.base import Hook
 from gossamer.netsim.learners.quadratic import QuadraticProblem
+from gossamer.netsim.world.queries import have_one_head, head_of, wait_for_height
 from gossamer.node.weights.volunteering import ALONE_S, AWAY_S
 from gossamer.training.spec.defaults import for_strangers
 from gossamer.training.spec.recipe_rules import LATEST
@@ -34,9 +35,9 @@ def test_last_volunteer_waits_for_the_next_and_both_carry_the_run_through_the_ni
         assert "gossamer resume" in last.current_problem()
         await world.start(2, bootstrap=1)
         await until(lambda: last.step > step + 15, 60)
-        night = last.mode.merger.head
+        night = head_of(last)
         founder = await world.start(0)
-        await until(lambda: founder.mode.merger.chain.holds(night), 30)
+        await until(lambda: founder.mode.merge_chain().holds(night), 30)
 
     assert simulate(script, machines=3, spec=PUBLIC, step_s=3) == []
 
@@ -54,7 +55,7 @@ def test_stale_volunteer_leads_no_newcomer_away():
         assert "latest merge" in newcomer.current_problem()
         await world.start(0)
         await until(lambda: newcomer.step > 3 and stale.step > early.step, 60)
-        assert all(node.mode.merger.chain.holds(founder.mode.merger.head) for node in (stale, newcomer))
+        assert all(node.mode.merge_chain().holds(head_of(founder)) for node in (stale, newcomer))
 
     assert simulate(script, machines=3, spec=PUBLIC, step_s=3) == []
 
@@ -62,10 +63,10 @@ def test_stale_volunteer_leads_no_newcomer_away():
 def test_volunteer_trains_alone_if_its_user_insists():
     async def script(world):
         _, volunteer = await found(world)
-        assert not volunteer.mode.volunteering.insist()
+        assert not volunteer.mode.train_alone()
         await world.leave(0)
         await until(lambda: volunteer.phase == "waiting", 40)
-        assert volunteer.mode.volunteering.insist()
+        assert volunteer.mode.train_alone()
         before = height(world, 1)
         await until(lambda: height(world, 1) > before + 1, 90)
 
@@ -85,7 +86,7 @@ def test_stale_volunteers_combine_the_branch_of_a_founder_that_defers_to_them():
         await trio.sleep(AWAY_S)
         world.network.heal()
         nodes = await world.start_all()
-        await until(lambda: len({node.mode.merger.head for node in nodes}) == 1, 60)
+        await until(lambda: have_one_head(nodes), 60)
 
     assert simulate(script, machines=3, spec=PUBLIC, step_s=3) == []
 
@@ -118,7 +119,7 @@ def test_lone_volunteer_merges_only_at_the_end_of_a_deadline():
 def test_founder_that_wakes_up_does_not_report_that_it_is_stuck():
     async def script(world):
         founder = await world.start(0)
-        await founder.mode.merges.wait_reported(1)
+        await wait_for_height(founder, 1)
         states = []
         Hook(founder.mode.heartbeat, print).after(lambda beat, _: states.append(beat.state))
         with world.asleep(0):
@@ -143,7 +144,7 @@ def test_only_voter_serves_its_last_merge_until_a_volunteer_holds_it(recipe):
             world.machines[0].peer, up_bytes_per_s=merge_bytes / 10, down_bytes_per_s=1e6
         )
         await world.leave(0)
-        assert volunteer.mode.merger.head == founder.mode.merger.head
+        assert head_of(volunteer) == head_of(founder)
         await until(lambda: not volunteer.mode.merger.is_behind, 1)
 
     problem = QuadraticProblem(dimension=1 << 15)

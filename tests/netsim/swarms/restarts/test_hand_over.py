@@ -2,6 +2,7 @@
 
 import trio
 
+from gossamer.netsim.world.queries import head_of, height_of, is_merging, last_merge_of, settled_tokens_of
 from gossamer.netsim.world.world import World
 from gossamer.node.weights.mode import WeightsMode, WeightsNode
 from tests.netsim.checked_world import EXCHANGING, merging_every, simulate
@@ -12,7 +13,7 @@ async def wait_until_merging(world: World, number: int) -> WeightsNode:
     node = world.machines[number].node
     assert isinstance(node.mode, WeightsMode)
     with trio.fail_after(120):
-        while not node.mode.merger.in_progress:
+        while not is_merging(node):
             await trio.sleep(0.02)
     return node
 
@@ -23,7 +24,7 @@ async def restart(world: World, number: int) -> WeightsNode:
     node = world.machines[number].node
     assert isinstance(node.mode, WeightsMode)
     with trio.fail_after(60):
-        while node.mode.merges.last is None:
+        while last_merge_of(node) is None:
             await trio.sleep(0.1)
     return node
 
@@ -32,15 +33,15 @@ def test_hand_over_during_a_merge_loses_no_progress() -> None:
     async def script(world: World) -> None:
         await world.start_all()
         node = await wait_until_merging(world, 1)
-        height = node.mode.merger.head_height
+        height = height_of(node)
         with trio.fail_after(30):
             await node.mode.wait_settled()
-        assert node.mode.merger.head_height == height + 1
+        assert height_of(node) == height + 1
         await world.leave(1)
         restarted = await restart(world, 1)
-        assert restarted.mode.merger.head == node.mode.merger.head
-        assert restarted.mode.merge_host.progress.settled == node.mode.merge_host.progress.settled
-        assert restarted.mode.merges.last == node.mode.merges.last
+        assert head_of(restarted) == head_of(node)
+        assert settled_tokens_of(restarted) == settled_tokens_of(node)
+        assert last_merge_of(restarted) == last_merge_of(node)
 
     assert simulate(script, spec=merging_every(10)) == []
 
@@ -49,12 +50,12 @@ def test_ordinary_stop_waits_for_a_short_merge() -> None:
     async def script(world: World) -> None:
         await world.start_all()
         node = await wait_until_merging(world, 1)
-        height = node.mode.merger.head_height
+        height = height_of(node)
         await world.leave(1)
-        assert node.mode.merger.head_height == height + 1
+        assert height_of(node) == height + 1
         restarted = await restart(world, 1)
-        assert restarted.mode.merge_host.progress.settled == node.mode.merge_host.progress.settled
-        assert restarted.mode.merges.last == node.mode.merges.last
+        assert settled_tokens_of(restarted) == settled_tokens_of(node)
+        assert last_merge_of(restarted) == last_merge_of(node)
 
     assert simulate(script, spec=EXCHANGING) == []
 
@@ -63,20 +64,20 @@ def test_node_stopped_during_a_long_merge_keeps_the_steps_after_its_restart() ->
     async def script(world: World) -> None:
         await world.start_all()
         node = await wait_until_merging(world, 1)
-        merge_height = node.mode.merger.head_height + 1
+        merge_height = height_of(node) + 1
         for other in (0, 2, 3):
             world.machines[other].disk.operation_s = 1.0
         await world.leave(1)
-        assert node.mode.merger.head_height < merge_height
+        assert height_of(node) < merge_height
         for other in (0, 2, 3):
             world.machines[other].disk.operation_s = 0.0
         await trio.sleep(10)
         restarted = await restart(world, 1)
         with trio.fail_after(60):
-            while restarted.mode.merges.last is None or restarted.mode.merges.last.height < merge_height:
+            while last_merge_of(restarted) is None or last_merge_of(restarted).height < merge_height:
                 await trio.sleep(0.1)
         progress = restarted.mode.merge_host.progress
-        assert progress.merged == progress.settled == node.mode.trainer.tokens < restarted.mode.trainer.tokens
+        assert progress.merged == progress.settled == node.tokens < restarted.tokens
 
     assert simulate(script, spec=EXCHANGING) == []
 

@@ -7,6 +7,13 @@ import trio
 
 from gossamer.netsim.checkers.base import Hook
 from gossamer.netsim.world.forgery import override
+from gossamer.netsim.world.queries import (
+    has_unmerged_steps,
+    head_of,
+    head_record_of,
+    settled_tokens_of,
+    wait_for_height,
+)
 from gossamer.netsim.world.trainer import trainer_of
 from tests.netsim.marked_swarm import FOUR_SHARDS, simulate_marked
 from tests.sim.departures import until
@@ -50,11 +57,11 @@ def test_member_that_skips_the_merge_of_its_contribution_keeps_its_later_steps(s
     async def script(world, missing):
         first, second = (machine.node for machine in world.machines)
         refuse_to_adopt(first, 2)
-        assert len((await second.mode.merges.wait_reported(2)).contributors) == 2
+        assert len((await wait_for_height(second, 2)).contributors) == 2
         await trio.sleep(3)
         with world.asleep(0):
-            await second.mode.merges.wait_reported(3)
-        await first.mode.merges.wait_reported(3)
+            await wait_for_height(second, 3)
+        await wait_for_height(first, 3)
         assert missing() == 0
 
     simulate(script)
@@ -64,7 +71,7 @@ def test_restarted_member_takes_no_step_that_its_last_merge_would_overwrite(simu
     async def script(world, missing):
         first, second = (machine.node for machine in world.machines)
         refuse_to_adopt(first, 2)
-        await second.mode.merges.wait_reported(2)
+        await wait_for_height(second, 2)
         await trio.sleep(1)
         world.kill(0)
         first = await world.start(0)
@@ -73,7 +80,7 @@ def test_restarted_member_takes_no_step_that_its_last_merge_would_overwrite(simu
             lambda _: based_on.append(first.mode.merge_host.progress.based_on)
         )
         await trio.sleep(2)
-        assert based_on[0] == second.mode.merger.head
+        assert based_on[0] == head_of(second)
 
     simulate(script)
 
@@ -88,14 +95,14 @@ def test_checkpoint_that_is_older_than_the_last_merge_keeps_its_steps(simulate, 
         refuse_to_adopt(first, 2)
         if not contributes:
             override(first.mode.merge_host.contributions.contribute, offer_nothing)
-        assert len((await second.mode.merges.wait_reported(2)).contributors) == 1 + contributes
+        assert len((await wait_for_height(second, 2)).contributors) == 1 + contributes
         await trio.sleep(3)
         await first.mode.checkpointer.take()
         world.kill(0)
         first = await world.start(0)
-        await first.mode.merges.wait_reported(2)
+        await wait_for_height(first, 2)
         assert missing() == 0
-        assert first.mode.merge_host.progress.has_unmerged_steps
+        assert has_unmerged_steps(first)
 
     simulate(script)
 
@@ -108,16 +115,14 @@ def test_steps_after_a_restart_survive_the_merge_of_a_contribution_from_before_i
         first, second = (machine.node for machine in world.machines)
         await first.mode.checkpointer.take()
         override(first.mode.checkpointer.take, hang)
-        override(first.mode.merger.chain.add_branch, hang)
-        assert len((await second.mode.merges.wait_reported(2)).contributors) == 2
+        override(first.mode.merge_chain().add_branch, hang)
+        assert len((await wait_for_height(second, 2)).contributors) == 2
         world.kill(0)
         with world.asleep(1):
             first = await world.start(0)
             await trio.sleep(6)
-        await first.mode.merges.wait_reported(2)
-        assert (
-            first.mode.trainer.tokens - first.mode.merge_host.progress.settled >= 5 * world.spec.train.batch
-        )
+        await wait_for_height(first, 2)
+        assert first.tokens - settled_tokens_of(first) >= 5 * world.spec.train.batch
 
     simulate(script)
 
@@ -130,15 +135,15 @@ def test_steps_that_merges_left_out_still_count_after_a_crash_before_the_state_i
         first = world.machines[0].node
         await first.mode.checkpointer.take()
         override(first.mode.merges.remember, nothing)
-        assert (await first.mode.merges.wait_reported(2)).contributed
+        assert (await wait_for_height(first, 2)).contributed
         override(first.mode.merge_host.contributions.contribute, nothing)
-        await first.mode.merges.wait_reported(4)
+        await wait_for_height(first, 4)
         await first.mode.checkpointer.take()
-        merged = first.mode.merge_host.progress.settled
+        merged = settled_tokens_of(first)
         world.kill(0)
         first = await world.start(0)
-        await first.mode.merges.wait_reported(4)
-        assert first.mode.merge_host.progress.settled == merged < first.mode.trainer.tokens
+        await wait_for_height(first, 4)
+        assert settled_tokens_of(first) == merged < first.tokens
 
     simulate(script)
 
@@ -171,7 +176,7 @@ def test_steps_survive_a_restart_during_the_download_of_a_combination():
         await apart.checkpointer.take()
         world.kill(2)
         node = await world.start(2)
-        await node.mode.merges.wait_reported(apart.merger.head_height)
+        await wait_for_height(node, apart.merger.head_height)
         assert swarm.steps_in(trainer_of(node).observe(), 2) == swarm.taken(2)
 
     simulate_marked(script, f"{FOUR_SHARDS}\nmerge = {{ period_s = 5, wait_s_max = 5 }}")
@@ -192,14 +197,14 @@ def test_steps_survive_a_fork_in_the_round_in_which_the_others_merged_all_shards
         override(apart.merger.step.prepare, miss_the_record)
         await trio.sleep(5)
         await swarm.node(0).mode.merge_now(60)
-        record = swarm.node(0).mode.merger.head_record.record
+        record = head_record_of(swarm.node(0))
         assert len(record.contributors) == 3
         assert len(record.moved) == len(record.results)
         await apart.merges.wait_reported(2)
         override(apart.merger.due, lambda *_, **__: None)
         await trio.sleep(4)
         world.network.heal()
-        await until(lambda: apart.merge_host.head == swarm.node(0).mode.merger.head, 120)
+        await until(lambda: apart.merge_host.head == head_of(swarm.node(0)), 120)
         assert not apart.merge_host.progress.discarded
 
     simulate_marked(script, f"{FOUR_SHARDS}\nmerge = {{ period_s = 5, wait_s_max = 5 }}")
@@ -221,7 +226,7 @@ def test_steps_after_a_restart_survive_the_first_merge_of_the_run():
         assert swarm.steps_in(trainer_of(swarm.node(1)).observe(), 1) >= swarm.taken(1) - running_at_kill
 
     def miss_commits(world):
-        override(world.machines[1].node.mode.merger.chain.add_branch, lambda *_: trio.sleep_forever())
+        override(world.machines[1].node.mode.merge_chain().add_branch, lambda *_: trio.sleep_forever())
 
     simulate_marked(script, step_s=(1.0, 1.0), prepare=miss_commits)
 
@@ -230,7 +235,7 @@ def test_new_trainer_keeps_its_steps_if_its_checkpoint_has_the_pending_contribut
     async def script(world, missing):
         mode = world.machines[0].node.mode
         may_adopt = delay_adoptions(mode)
-        assert len((await world.machines[1].node.mode.merges.wait_reported(2)).contributors) == 2
+        assert len((await wait_for_height(world.machines[1].node, 2)).contributors) == 2
         await mode.checkpointer.take()
         world.kill_trainer(0, restart_s=1)
         await trio.sleep(6)
@@ -252,7 +257,7 @@ def test_new_trainer_keeps_its_steps_while_an_earlier_contribution_is_merged(sim
         if has_checkpoint:
             await take()
         may_adopt = delay_adoptions(mode)
-        assert len((await world.machines[1].node.mode.merges.wait_reported(3)).contributors) == 2
+        assert len((await wait_for_height(world.machines[1].node, 3)).contributors) == 2
         world.kill_trainer(0, restart_s=1)
         await trio.sleep(2)
         lost_with_trainer = missing()
@@ -275,7 +280,7 @@ def test_steps_after_a_restart_survive_two_merges_that_are_newer_than_the_checkp
         override(mode.checkpointer.take, hang)
         await mode.merges.wait_reported(2)
         override(mode.merger.chain.add_branch, hang)
-        assert len((await swarm.node(1).mode.merges.wait_reported(3)).contributors) == 2
+        assert len((await wait_for_height(swarm.node(1), 3)).contributors) == 2
         world.kill(0)
         with world.asleep(1):
             mode = (await world.start(0)).mode
@@ -291,7 +296,7 @@ def test_steps_survive_two_restarts_before_a_large_contribution_is_merged():
         world = swarm.world
         mode = swarm.node(0).mode
         override(mode.merger.chain.add_branch, lambda *_: trio.sleep_forever())
-        assert len((await swarm.node(1).mode.merges.wait_reported(2)).contributors) == 2
+        assert len((await wait_for_height(swarm.node(1), 2)).contributors) == 2
         with world.asleep(1):
             for _ in range(2):
                 await trio.sleep(3)
