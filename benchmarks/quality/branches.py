@@ -13,7 +13,7 @@ import argparse
 import torch
 from torch import Tensor
 
-from gossamer.node.weights.branches.means import BranchLosses, choose
+from gossamer.node.weights.branches.verdicts import BranchLosses, choose
 from gossamer.training.data.batches.corpus import Corpus
 from gossamer.training.inner.trainer import Trainer
 from gossamer.training.outer.averaging import weighted_average

@@ -197,8 +197,8 @@ class _Recorder:
                 self._encoded_s.setdefault(ref, now_s)
             return inputs
 
-        async def timed_move(_: object, record: MergeRecord, *arguments: Any) -> None:
-            await move_to(record, *arguments)
+        async def timed_move(_: object, record: MergeRecord, *arguments: Any, **options: Any) -> None:
+            await move_to(record, *arguments, **options)
             self._records[record.height] = record
             self._adopted_s[member][record.height] = trio.current_time()
             self._adopted.set()

@@ -107,9 +107,9 @@ async def test_repeatedly_excluded_member_resets_to_the_global_weights(
         progress_retained: list[bool] = []
         rebase = slow.mode.merge_host.live.rebase
 
-        def observe_rebase(plan, merge):
-            progress_retained.append(plan.base is not None)
-            rebase(plan, merge)
+        def observe_rebase(move, change):
+            progress_retained.append(not any(shard.is_replaced for shard in move.shards))
+            rebase(move, change)
 
         slow.mode.merge_host.live.rebase = observe_rebase
         await until(lambda: len(progress_retained) >= 6, seconds=60)
