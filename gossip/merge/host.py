@@ -97,7 +97,7 @@ class ContributionHost(Protocol):
         Returns None if there is nothing to contribute. Raises GossamerError or OSError if storing fails.
         """
 
-    def expect_closing(self, parent: bytes) -> None:
+    def expect_final(self, parent: bytes) -> None:
         """Note that no merge may follow the round after ``parent``, so that it needs the latest progress."""
 
     async def set_aside(self) -> list[BlobRef] | None:

@@ -26,6 +26,8 @@ class Change:
     """Changes that name the same merge have the same blocks."""
     span: slice | None = None
     """The range that the blocks fill, by default the model."""
+    replaces_lost: bool = True
+    """False if lost weights must stay lost, because the next trainer brings those of a checkpoint."""
 
 
 class BufferState:
@@ -85,6 +87,8 @@ class BufferState:
         """Combine ``change`` with what the trainer has yet to apply."""
         prepared = self._prepared
         self._prepared = None
+        if self.holds == "lost" and not change.replaces_lost:
+            return
         span = change.span or slice(0, self._count)
         if change.is_whole and (change.discards or self.holds == "lost"):
             self.values = self.values if len(self.values) else pooled_empty(self._count)

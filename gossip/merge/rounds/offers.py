@@ -46,7 +46,8 @@ class Offers:
         handover = self._handover
         if self._is_closing(point):
             handover.end()
-            self._host.contributions.expect_closing(round_.parent)
+        if self._shape.rules.is_last_point(point):
+            self._host.contributions.expect_final(round_.parent)
         await self._drop_obsolete()
         if handover.inputs is None and self._may_wait(round_, point):
             if self._is_resting():

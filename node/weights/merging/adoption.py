@@ -123,14 +123,23 @@ class MovePlanner:
         """Return this node's contributions from the base to ``last``, newest first."""
         own: list[OwnMerge] = []
         record = last
-        while not record.combines:
+        while not is_next(self.base.digest, record):
+            if (parent := self._parent_since_base(record)) is None:
+                return own + self._infer_own_merges(record)
             own += self._own_merge_in(record)
-            if record.parent == self.base.digest:
-                return own
-            if (parent := self.find(record.parent)) is None:
-                break
-            record = parent.record
-        return self._infer_own_merges(last)
+            record = parent
+        return own + self._own_merge_in(record)
+
+    def _parent_since_base(self, record: MergeRecord) -> MergeRecord | None:
+        """Return the parent if it is stored, contains the base, and has all earlier contributions of this node."""
+        committed, base = self.find(record.parent), self.base.record
+        if committed is None or base is None or record.parent == self.base.digest:
+            return None
+        parent = committed.record
+        is_on_other_branch = record.combines and _tokens_of(record, self.local) != _tokens_of(
+            parent, self.local
+        )
+        return None if is_on_other_branch or lead(base.work or (), parent.work or ()) else parent
 
     def _infer_own_merges(self, last: MergeRecord) -> list[OwnMerge]:
         """Without the records in between, only the total weight is known. A round covers one shard or all."""
@@ -170,7 +179,11 @@ def merged_tokens(before: MergeRecord, after: MergeRecord, local: str) -> int:
     """Return the tokens that this node has contributed between ``before`` and ``after``."""
     if adds_older_branch(before, after):
         return 0  # It may bring back this node's steps from a branch that strangers had refused.
-    return work_of(after.work or (), local).tokens - work_of(before.work or (), local).tokens
+    return _tokens_of(after, local) - _tokens_of(before, local)
+
+
+def _tokens_of(record: MergeRecord, local: str) -> int:
+    return work_of(record.work or (), local).tokens
 
 
 def adds_older_branch(before: MergeRecord, after: MergeRecord) -> bool:

@@ -46,10 +46,10 @@ class Contributions:
         self._results = results
         self._rounds: set[bytes] = set()
         """The parents of the rounds whose inputs are pinned."""
-        self._closing: bytes | None = None
+        self._final: bytes | None = None
 
-    def expect_closing(self, parent: bytes) -> None:
-        self._closing = parent
+    def expect_final(self, parent: bytes) -> None:
+        self._final = parent
 
     async def contribute(
         self, parent: bytes, moved: Sequence[int], precision: Precision
@@ -65,7 +65,7 @@ class Contributions:
         if self._global.lacks_initial_weights:
             return None
         state = self._global.state
-        self._progress.offer_prepared(parent, is_closing=parent == self._closing)
+        self._progress.offer_prepared(parent, is_final=parent == self._final)
         if parent not in self._progress.pending:
             await self._trainer.between_steps(
                 partial(self._begin, parent, precision, self._progress.based_on)

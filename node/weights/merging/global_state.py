@@ -45,7 +45,10 @@ class GlobalState:
 
     def set_initial_weights(self, weights: torch.Tensor) -> None:
         if self.lacks_initial_weights:
-            self.state = ModelOuterState.initial(torch.split(weights, self._values.partitions.sizes))
+            self.state = self.initial_state(weights)
+
+    def initial_state(self, weights: torch.Tensor) -> ModelOuterState:
+        return ModelOuterState.initial(torch.split(weights, self._values.partitions.sizes))
 
     @property
     def is_recovering(self) -> bool:

@@ -11,6 +11,7 @@ from dataclasses import dataclass, replace
 from functools import partial
 
 import trio
+from torch import Tensor
 
 from gossamer.gossip.merge.messages import MergeRecord
 from gossamer.gossip.merge.rules.record import record_hash as hash_of
@@ -85,11 +86,9 @@ class LiveWeights:
         # A user's program that trains alone keeps its exact weights. The next contribution has the difference.
         is_alone = self._trainer.spec.is_custom and has_contributed and len(record.contributors) == 1
         keeps_weights = is_alone or self._backstop.keeps_own(record)
-        # The successor of a dead trainer brings the weights of a checkpoint, and makes its own move.
-        awaits_trainer = not (self._trainer.has_weights or self._holds_weights_itself)
         if keeps_weights:
             move = replace(move, shards=[each._replace(is_replaced=False) for each in move.shards])
-        change = None if keeps_weights or awaits_trainer else self._change(move, is_named=has_contributed)
+        change = None if keeps_weights else self._change(move, is_named=has_contributed)
         await self._trainer.between_steps(partial(self.rebase, move, change))
 
     @property
@@ -130,7 +129,10 @@ class LiveWeights:
         )
         is_whole = len(moved) == len(partitions) and any(replaced) == all(replaced)
         name = move.after.digest if is_named and is_ordinary else None
-        return Change(blocks, any(replaced), is_whole, name, partitions.span_of(moved))
+        # The successor of a dead trainer brings the weights of a checkpoint, and makes its own move.
+        return Change(
+            blocks, any(replaced), is_whole, name, partitions.span_of(moved), self._holds_weights_itself
+        )
 
     def _origin(self, move: Move, shard: ShardMove, partition: int, at: slice) -> RebaseOrigin | None:
         """Return the weights beyond which the live weights of a block are unmerged progress."""
@@ -182,7 +184,8 @@ class LiveWeights:
         if self._global.state is not None:
             shards = [ShardMove(is_replaced=True)] * self._values.shape.rotation
             move = Move(self.base, self._global.merge, shards, "behind")
-            await self._trainer.between_steps(partial(self.rebase, move, self._change(move)))
+            change = replace(self._change(move), replaces_lost=True)
+            await self._trainer.between_steps(partial(self.rebase, move, change))
 
     # --- checkpoints and starts -------------------------------------------------------------------------------
 
@@ -217,12 +220,17 @@ class LiveWeights:
         self._base = head
 
     async def replace_lost_weights(
-        self, account: Account | None, begin_afresh: Callable[[], Awaitable[None]]
+        self, account: Account | None, initial: Tensor | None, begin_afresh: Callable[[], Awaitable[None]]
     ) -> None:
-        """Put a new trainer to use, which has resumed the checkpoint with ``account``, or none."""
+        """Put a new trainer to use, which has resumed the checkpoint with ``account``, or none.
+
+        ``initial`` are the initial weights if they are that checkpoint's base. The node drops them at the first merge.
+        """
         if self._trainer.has_weights:
             return  # The node has held them during a pause.
         base = None if account is None else await self._with_state(self._base_of(account))
+        if base is not None and base.state is None and initial is not None:
+            base = replace(base, state=self._global.initial_state(initial))
         async with self.lock:
             if account is not None and base is not None:
                 await self._trainer.between_steps(partial(self._start_trainer, account, base))

@@ -27,7 +27,7 @@ from gossamer.node.weights.merging.values import PendingContribution, claimed_to
 LEFT_OUT_MAX = 4
 """Missed merges of a shard in a row before a node resets its weights, if the others may be refusing them."""
 INHERITED_MAX = 4
-"""Limit on the slots from earlier processes. Only one that stops or ends the run adds a second to a round."""
+"""Limit on the slots from earlier processes. Only one that ends the run adds a second to a round."""
 
 
 @dataclass(slots=True, eq=False)
@@ -171,15 +171,15 @@ class UnmergedProgress:
     def set_aside(self, pending: PendingContribution, inputs: list[BlobRef]) -> None:
         self._set_aside = pending, inputs
 
-    def offer_prepared(self, parent: bytes, *, is_closing: bool) -> None:
+    def offer_prepared(self, parent: bytes, *, is_final: bool) -> None:
         """Offer the contribution that is set aside, or else the slot that a start has filled.
 
-        A second offer to one round could be confused with a dead process's after another crash. A closing merge takes
-        that risk, because no later one may follow.
+        A second offer to one round could be confused with a dead process's after another crash. Only the final merge
+        gets one, because no later one could repeat its steps.
         """
         if self._set_aside is not None:
             self._pending.setdefault(parent, self._set_aside[0])
-        elif (inherited := self._inherited_offer(parent)) and not is_closing:
+        elif (inherited := self._inherited_offer(parent)) and not is_final:
             self._pending.setdefault(parent, inherited)
 
     def _inherited_offer(self, parent: bytes) -> PendingContribution | None:

@@ -93,7 +93,7 @@ class IntegerHost:
         self.fetches: Counter[bytes] = Counter()
         """Number of requests for each blob."""
 
-    def expect_closing(self, parent: bytes) -> None:
+    def expect_final(self, parent: bytes) -> None:
         pass
 
     async def contribute(self, parent: bytes, moved: Sequence[int], precision: int) -> Contribution | None:

@@ -293,7 +293,7 @@ async def test_restarted_node_offers_its_checkpoint_only_to_a_round_that_had_beg
     node, head = await restarted_at_first_merge(0.625, has_promised=has_promised)
     node.learner.live += 0.25
     if is_closing:
-        node.host.contributions.expect_closing(head)
+        node.host.contributions.expect_final(head)
     ours = await node.host.contributions.contribute(head, [0], Precision.USUAL)
     assert FP32.decode(await node.store.view(ours.inputs[0]), VALUES)[0] == -progress
 

@@ -78,7 +78,7 @@ class Member:
             return
         progress, parent = self.progress, self.progress.based_on
         moved = self.shards if self.rng.random() < 0.3 else [len(self.chain) % len(self.shards)]
-        progress.offer_prepared(parent, is_closing=False)
+        progress.offer_prepared(parent, is_final=False)
         if parent not in progress.pending:
             progress.offer(parent, progress.contribution())
         pending = progress.pending[parent]
@@ -210,6 +210,23 @@ def test_the_weights_of_merged_contributions_add_up_to_the_tokens(rotation):
         assert 0 <= surplus <= sum(each.weight == 1 for each in own), "only one without tokens may claim more"
 
 
+@pytest.mark.parametrize("is_gap", [False, True], ids=["combination", "missing-record"])
+def test_shards_keep_their_progress_unless_a_stored_record_has_merged_them(is_gap):
+    member = Member(0, 4)
+    member.chain += [member.record(height, []) for height in (1, 2, 3)]
+    member.chain[3].contributors = [SimpleNamespace(peer="us", moved=[2], weight=5)]
+    member.chain[3].work[0].tokens = 5
+    if not is_gap:
+        member.chain[2].combines = "another branch"
+
+    def find(digest):
+        return None if is_gap and digest == b"1" else member.find(digest)
+
+    base = Base(b"0", member.chain[0], state="held")
+    moves = MovePlanner("us", member.shape, base, [], False, find).plan(member.chain[3])
+    assert [move.is_replaced for move in moves] == [False, False, True, False]
+
+
 def test_replaced_and_rejected_tokens_are_discarded():
     trained = 8
     progress = progress_of(lambda: trained, rotation=2)
@@ -241,14 +258,14 @@ def test_progress_is_closed_only_once_every_shard_is_and_the_weights_then_add_up
     assert weights == [5, 6, 6, 6]
 
 
-def test_closing_merge_gets_the_steps_since_a_start():
+def test_final_merge_gets_the_steps_since_a_start():
     trained = 8
     progress = progress_of(lambda: trained)
     progress.resume([0], open_round=b"0")
     progress.inherit(progress.completed_slot(snapshot="weights"))
-    progress.offer_prepared(b"0", is_closing=True)
+    progress.offer_prepared(b"0", is_final=True)
     assert not progress.pending
-    progress.offer_prepared(b"0", is_closing=False)
+    progress.offer_prepared(b"0", is_final=False)
     assert progress.pending[b"0"].values == "weights"
 
 
@@ -268,7 +285,7 @@ def handover_with_a_merged_shard_encoded_again():
     pending.sent.update({0: "first", 1: "second"})
     progress.set_aside(pending, [])
     merge(progress, b"1", pending, [0])
-    progress.offer_prepared(b"1", is_closing=False)
+    progress.offer_prepared(b"1", is_final=False)
     progress.pending[b"1"].sent[0] = "again"
     return progress
 
@@ -276,7 +293,7 @@ def handover_with_a_merged_shard_encoded_again():
 def test_a_handover_ends_although_an_abandoned_round_has_encoded_a_merged_shard_again():
     progress = handover_with_a_merged_shard_encoded_again()
     progress.rounds_ended()
-    progress.offer_prepared(b"2", is_closing=False)
+    progress.offer_prepared(b"2", is_final=False)
     merge(progress, b"3", progress.pending[b"2"], [1])
     assert progress.is_set_aside_spent
 
@@ -284,5 +301,5 @@ def test_a_handover_ends_although_an_abandoned_round_has_encoded_a_merged_shard_
 def test_a_merged_shard_of_a_handover_is_encoded_again_after_a_combination():
     progress = handover_with_a_merged_shard_encoded_again()
     progress.moved(b"combination", [KEPT, KEPT], "behind")
-    progress.offer_prepared(b"combination", is_closing=False)
+    progress.offer_prepared(b"combination", is_final=False)
     assert progress.pending[b"combination"].sent == {1: "second"}

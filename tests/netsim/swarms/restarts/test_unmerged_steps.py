@@ -85,6 +85,71 @@ def test_restarted_member_takes_no_step_that_its_last_merge_would_overwrite(simu
     simulate(script)
 
 
+def test_member_that_pauses_after_a_restart_repeats_no_step_after_another_crash(simulate):
+    """Its checkpoint has the slot that the start has filled, and lacks any later offer to that round."""
+
+    async def script(world, missing):
+        first, second = (machine.node for machine in world.machines)
+        has_offered = trio.Event()
+        Hook(first.mode.merge_host.contributions.contribute, print).after(lambda *_: has_offered.set())
+        await has_offered.wait()
+        world.kill(0)
+        world.network.split(lambda peer: peer == second.contact.local)
+        first = await world.start(0)
+        await trio.sleep(4)
+        world.pause(0)
+        refuse_to_adopt(first, 2)
+        await trio.sleep(3)
+        world.network.heal()
+        assert len((await wait_for_height(second, 2)).contributors) == 2
+        world.kill(0)
+        await wait_for_height(await world.start(0), 2)
+
+    simulate(script)
+
+
+def test_trainer_that_dies_just_before_a_move_resumes_its_checkpoint(simulate):
+    async def script(world, missing):
+        first = world.machines[0].node
+        may_adopt = delay_adoptions(first.mode)
+        await wait_for_height(world.machines[1].node, 2)
+        await trio.sleep(3)
+        await first.mode.checkpointer.take()
+        Hook(first.mode.merge_host.live.rebase, print).before(kill_trainer_once(world))
+        may_adopt.set()
+        await wait_for_height(first, 3)
+        assert missing() <= 1, "only the running step was in no checkpoint"
+
+    def kill_trainer_once(world):
+        kills = [partial(world.kill_trainer, 0, 1.0)]
+        return lambda *_: kills.pop()() if kills else None
+
+    simulate(script)
+
+
+def test_new_trainer_keeps_the_steps_of_a_checkpoint_from_before_the_first_merge():
+    saved = []
+
+    def prepare(world):
+        mode = world.machines[0].node.mode
+
+        async def adopt(original, committed, *args, **kwargs):
+            if committed.record.height == 1:
+                await trio.sleep(3)
+                await mode.checkpointer.take()
+                saved.append(mode.node.checkpoints.step)
+                world.kill_trainer(0, 2.0)
+            await original(committed, *args, **kwargs)
+
+        override(mode.merge_host.adopt, adopt)
+
+    async def script(swarm):
+        await until(lambda: trainer_of(swarm.node(0)).has_weights, 10)
+        assert swarm.steps_in(trainer_of(swarm.node(0)).observe(), 0) >= saved[0]
+
+    simulate_marked(script, step_s=(1.0, 1.0), prepare=prepare)
+
+
 @pytest.mark.parametrize("contributes", [True, False])
 def test_checkpoint_that_is_older_than_the_last_merge_keeps_its_steps(simulate, contributes):
     async def offer_nothing(*_):
