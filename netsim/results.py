@@ -48,7 +48,7 @@ METRICS = {
     "steps_dropped": "marked steps lost with a dropped branch",
     "steps_rejected": "marked steps that the defenses rejected or rolled back",
     "steps_late": "marked steps that missed the final merge",
-    "steps_interrupted": "marked steps lost to disk damage, or to a crash between checkpoint and merge",
+    "steps_interrupted": "marked steps that a restart lost to disk damage, missing records or compression",
     "join_rounds_max": "merges until the slowest new member contributed",
     "up_share": "mean share of machines that are up, excluding replaced ones",
     "mixes_per_node": "mixes per node, scaled to full uptime",

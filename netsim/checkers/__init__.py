@@ -5,6 +5,7 @@ from __future__ import annotations
 from gossamer.netsim.checkers.base import Checker, MachineView, ReportFailure, WorldView
 from gossamer.netsim.checkers.bounds import Bounded, Leaks, task_census
 from gossamer.netsim.checkers.branches import Combinations, ForkChoice
+from gossamer.netsim.checkers.conservation import Conservation
 from gossamer.netsim.checkers.contributions import ContributionLog
 from gossamer.netsim.checkers.departures import Departures
 from gossamer.netsim.checkers.disks import CheckpointDurability
@@ -51,5 +52,13 @@ def build(
         LostWork(world, report),
         FinalAgreement(world, report, healing_s_max),
         SharedHead(world, report, healing_s_max),
-        *([Marks(world, report, marks)] if marks else []),
+        *(_step_checkers(world, report, marks) if marks else []),
     ]
+
+
+def _step_checkers(world: WorldView, report: ReportFailure, marks: MarkRegistry) -> list[Checker]:
+    """Without token counts in its records, a run keeps progress only from one merge to the next."""
+    if not world.spec.combines_branches:
+        return [Marks(world, report, marks, None)]
+    conservation = Conservation(world, report, marks)
+    return [conservation, Marks(world, report, marks, conservation)]

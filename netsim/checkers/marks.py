@@ -10,6 +10,7 @@ import numpy as np
 from gossamer.gossip.merge.messages import MergeRecord
 from gossamer.gossip.merge.rules.record import restored_height
 from gossamer.netsim.checkers.base import BaseChecker, MachineView, ReportFailure, WorldView
+from gossamer.netsim.checkers.conservation import Conservation
 from gossamer.netsim.checkers.lost_work import has_bad_disk
 from gossamer.netsim.world.marks import MarkRegistry, Places, Steps
 from gossamer.netsim.world.trainer import trainer_of
@@ -19,7 +20,6 @@ from gossamer.node.weights.mode import WeightsNode
 CAUSES = ("unsaved", "dropped", "rejected", "late", "interrupted")
 """Why a step may be missing. ``netsim.results.METRICS`` describes them."""
 REPORT_ERROR_MAX = 0.05
-RESTART_STEPS_MAX = 6
 
 
 class Marks(BaseChecker):
@@ -30,8 +30,15 @@ class Marks(BaseChecker):
 
     name = "marks"
 
-    def __init__(self, world: WorldView, report: ReportFailure, registry: MarkRegistry) -> None:
+    def __init__(
+        self,
+        world: WorldView,
+        report: ReportFailure,
+        registry: MarkRegistry,
+        conservation: Conservation | None,
+    ) -> None:
         super().__init__(world, report)
+        self._conservation = conservation
         self._registry = registry
         self._merged = registry.taken_by()
         """The steps that have been in any global weights."""
@@ -45,8 +52,6 @@ class Marks(BaseChecker):
         """The steps that each machine already lacked at its last adoption. No later event excuses them."""
         self._excused = {cause: registry.taken_by() for cause in CAUSES}
         self._dropped = Counter[int]()
-        self._crashes: list[tuple[int, int]] = []
-        """The machine of each crash, and how many steps it had taken."""
         self._usual_slowness: dict[int, float] = {}
         self._due = registry.taken_by()
         self._summary: dict[str, float] = {}
@@ -85,14 +90,6 @@ class Marks(BaseChecker):
 
     def _note_crash(self, machine: MachineView) -> None:
         self._excused["unsaved"] |= self._unmerged(machine) & ~self._saved
-        self._excused["interrupted"] |= self._unmerged(machine)
-        self._crashes.append((machine.number, int(self._registry.taken_by(machine.number).sum())))
-
-    def _excuse_restarts(self) -> None:
-        """The merge that a crash has interrupted may replace the new trainer's weights, and so its first steps."""
-        for number, taken in self._crashes:
-            first = np.flatnonzero(self._registry.taken_by(number))[taken : taken + RESTART_STEPS_MAX]
-            self._excused["interrupted"][first] |= ~self._merged[first]
 
     def _note_adoption(self, machine: MachineView, node: WeightsNode, adoption: Adoption) -> None:
         record, steps = adoption.record, self._registry.found_in(adoption.global_weights)
@@ -165,7 +162,8 @@ class Marks(BaseChecker):
             self._due = self._registry.taken_by(*(each.number for each in self.honest() if each.wanted))
 
     def finished(self, now_s: float) -> None:
-        self._excuse_restarts()
+        if self._conservation is not None:  # It has failed unless these losses had an excuse.
+            self._excused["interrupted"] |= self._conservation.lost
         kept = np.all([self._in_head(number) for number in self.world.core], axis=0)
         missing = self._due & ~kept
         self._summary["steps_marked"] = float(self._due.sum())

@@ -124,6 +124,7 @@ class SimDisk:
         """Called after an operation takes effect and before it returns."""
         self.damaged: set[str] = set()
         """Paths corrupted by a fault: torn by a power cut, or with a flipped bit."""
+        self._flipped: set[str] = set()
         self._rng = rng or random.Random(0)
         self._folders: dict[str, _Folder] = {}
         self._used_bytes = 0
@@ -226,6 +227,12 @@ class SimDisk:
         data[byte] ^= 1 << bit
         folder.files[path] = bytes(data)
         self.damaged.add(path)
+        self._flipped.add(path)
+
+    def has_flipped_bits(self) -> bool:
+        """Return whether a file in which a bit was flipped has been neither replaced nor deleted."""
+        paths = self._flipped & self.damaged
+        return any(path in self.files_in(path.rpartition("/")[0]) for path in paths)
 
     def flip_random_bit(self, rng: random.Random) -> tuple[str, int] | None:
         """Flip a bit in a uniformly chosen file. Return its path and the byte offset, or None if the disk is empty."""

@@ -6,6 +6,7 @@ A step sets its mark in every partition. Partitions that are too small for all m
 
 from __future__ import annotations
 
+import itertools
 from collections.abc import Sequence
 
 import numpy as np
@@ -42,6 +43,11 @@ class MarkRegistry:
         """The indices of the weights that hold marks."""
         self.marks = np.concatenate([np.arange(len(each)) % count for each in by_shard])
         """The mark at each of those."""
+        self.by_partition = [
+            self.marks[(start <= self.positions) & (self.positions < stop)]
+            for start, stop in itertools.pairwise(partitions.bounds)
+        ]
+        """The marks that each partition begins with."""
         self.authors = np.full(count, UNUSED)
         """The machine that has set each mark."""
         self._blocks = iter(range(0, count - BLOCK + 1, BLOCK))

@@ -10,12 +10,12 @@ import trio
 from gossamer.common.limits import DEFAULT_LIMITS, Limits
 from gossamer.common.size_policy import UNSCALED, Scale
 from gossamer.netsim.checkers import Checker, ReportFailure, build, task_census
-from gossamer.netsim.learners.quadratic import Quadratic, QuadraticProblem
+from gossamer.netsim.learners.quadratic import MarkingQuadratic, Quadratic, QuadraticProblem, quadratic_marks
 from gossamer.netsim.results import Failure
 from gossamer.netsim.world.determinism import SimClock, fast_sleep
 from gossamer.netsim.world.disk import SimDisk, real_disk_bytes
 from gossamer.netsim.world.network import LinkModel, open_sim_network
-from gossamer.netsim.world.world import SimMachine, World
+from gossamer.netsim.world.world import LearnerFactory, SimMachine, World
 from gossamer.training.spec.recipe_rules import LATEST
 from gossamer.training.spec.run_spec import RunSpec, parse_run_spec, run_id
 from tests.conftest import deterministic_run
@@ -49,6 +49,8 @@ LONG_STEP_S = 0.5
 """Steps are half the cost of a simulation, so tests that last minutes take longer ones."""
 SAMPLE_S = 2.0
 PROBLEM = QuadraticProblem()
+MARKS = 768
+MARKED_PROBLEM = QuadraticProblem(dimension=8192, heterogeneity=0.3, learning_rate=1e-4)
 
 Script = Callable[[World], Awaitable[None]]
 
@@ -75,6 +77,7 @@ def simulate(
     limits: Limits = DEFAULT_LIMITS,
     scale: Scale = UNSCALED,
     healing_s_max: float = 0.0,
+    has_marks: bool = False,
 ) -> list[Failure]:
     """Run ``script`` in a world whose machines start switched off, and return the checkers' failures."""
     failures: list[Failure] = []
@@ -82,13 +85,21 @@ def simulate(
     def report(checker: str, what: str, machine: int | None) -> None:
         failures.append(Failure(checker=checker, what=what, at_s=trio.current_time(), machine=machine))
 
+    marks = quadratic_marks(MARKS, spec, MARKED_PROBLEM.dimension) if has_marks else None
+
+    def learner(machine: SimMachine) -> Quadratic:
+        run, part = run_id(spec), (machine.number % machines + 1, machines)
+        if marks is None:
+            return Quadratic(spec, problem, run=run, peer=machine.peer, part=part)
+        return MarkingQuadratic(spec, MARKED_PROBLEM, marks, run=run, peer=machine.peer, part=part)
+
     def checkers(world: World) -> list[Checker]:
-        return build(world, report, healing_s_max=healing_s_max) if checked else []
+        return build(world, report, marks, healing_s_max) if checked else []
 
     with deterministic_run(seed), fast_sleep():
         trio.run(
             partial(
-                _simulate, script, machines, seed, spec, report, checkers, problem, step_s, limits, scale
+                _simulate, script, machines, seed, spec, report, checkers, learner, step_s, limits, scale
             ),
             clock=SimClock(),
         )
@@ -107,15 +118,11 @@ async def _simulate(
     spec: RunSpec,
     report: ReportFailure,
     build_checkers: Callable[[World], list[Checker]],
-    problem: QuadraticProblem,
+    learner: LearnerFactory,
     step_s: float,
     limits: Limits,
     scale: Scale,
 ) -> None:
-    def learner(machine: SimMachine) -> Quadratic:
-        part = machine.number % machines + 1, machines
-        return Quadratic(spec, problem, run=run_id(spec), peer=machine.peer, part=part)
-
     with task_census(report):
         async with (
             open_sim_network(random.Random(seed), link=LinkModel(), limits=limits) as network,

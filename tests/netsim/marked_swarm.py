@@ -68,7 +68,7 @@ def simulate_marked(
             trio.open_nursery() as nursery,
         ):
             world = World(network, nursery, spec=spec, seed=0, learners=learner)
-            world.observers += checkers.build(world, lambda *failure: failures.append(failure))
+            world.observers += checkers.build(world, lambda *failure: failures.append(failure), registry)
             for seconds in step_s:
                 machine = world.add_machine(costs=Costs(step_s=seconds))
                 if is_large:

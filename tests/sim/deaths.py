@@ -139,6 +139,7 @@ def run_with_deaths(
     victim: int = 1,
     seed: int = 1,
     spec: RunSpec = SPEC,
+    has_marks: bool = False,
 ) -> RunResult:
     """Run the swarm while the victim dies once for each of ``deaths`` and then runs to completion."""
     result = RunResult()
@@ -166,7 +167,9 @@ def run_with_deaths(
         result.operations = machine.disk.operations - operations
         result.problems += problems or await merge_once_more(world)
 
-    result.problems += map(str, simulate(script, machines=MACHINES, seed=seed, spec=spec))
+    result.problems += map(
+        str, simulate(script, machines=MACHINES, seed=seed, spec=spec, has_marks=has_marks)
+    )
     return result
 
 

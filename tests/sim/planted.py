@@ -50,6 +50,7 @@ from gossamer.node.weights.merging import adoption
 from gossamer.node.weights.merging import values as merge_values
 from gossamer.node.weights.merging.contributions import Contributions
 from gossamer.node.weights.merging.host import Adoption, NodeMergeHost
+from gossamer.node.weights.merging.live_weights import LiveWeights
 from gossamer.node.weights.merging.sums import PartitionSums
 from gossamer.node.weights.merging.values import MergeValues
 from gossamer.p2p.flow import FlowStream
@@ -274,6 +275,28 @@ def contribution_subtracted_twice() -> contextlib.AbstractContextManager[object]
     """A merge subtracts a node's own contribution from its live weights twice."""
     original = MergeValues.merged_part
     return patch.object(MergeValues, "merged_part", lambda *args: 2 * materialize(original(*args)))
+
+
+def resumption_disabled() -> contextlib.AbstractContextManager[object]:
+    """A start replaces the weights of a checkpoint that is older than the last merge."""
+    return patch.object(LiveWeights, "_with_state", lambda _, base: _without_state(base))
+
+
+async def _without_state(base: adoption.Base) -> adoption.Base:
+    return dataclasses.replace(base, state=None)
+
+
+def dead_contribution_counted_twice() -> contextlib.AbstractContextManager[object]:
+    """A start keeps all progress of its checkpoint, although an earlier process has had some of it merged."""
+    original = adoption.MovePlanner.plan
+
+    def plan(planner: adoption.MovePlanner, *args: Any, **keys: Any) -> list[adoption.ShardMove]:
+        moves = original(planner, *args, **keys)
+        return (
+            moves if planner.is_last_adopted else [adoption.ShardMove(False, each.merged) for each in moves]
+        )
+
+    return patch.object(adoption.MovePlanner, "plan", plan)
 
 
 def live_weights_left_behind() -> contextlib.AbstractContextManager[object]:

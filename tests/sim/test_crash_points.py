@@ -16,6 +16,7 @@ from tests.sim import planted
 from tests.sim.deaths import (
     EXCHANGING,
     MACHINES,
+    ROTATING,
     SPEC,
     Death,
     TrainerDeath,
@@ -103,6 +104,13 @@ def test_trainer_can_die_while_the_node_resumes(seed) -> None:
     for operation in range(14, 19):
         death = TrainerDeath(operation, RESTARTS_S[0])
         assert run_with_deaths(cut, trainer_death=death, spec=spec).problems == []
+
+
+@pytest.mark.parametrize("spec", [SPEC, ROTATING], ids=["latest", "shards"])
+def test_no_step_is_lost_or_repeated_by_two_deaths_at_sampled_operations(spec) -> None:
+    for operation in range(12, count_operations(1, 1, spec), 17):
+        cut, death = power_cut_at(operation, "after"), TrainerDeath(operation // 2, RESTARTS_S[operation % 2])
+        assert run_with_deaths(cut, trainer_death=death, spec=spec, has_marks=True).problems == [], operation
 
 
 def test_deleting_the_old_checkpoint_first_is_detected() -> None:

@@ -76,6 +76,19 @@ init = "shared"
 outer = { kind = "nesterov", rate = 0.7, momentum = 0.5, wire = "e3m0" }
 """
 RECIPE = f"recipe = {LATEST}"
+KILLS = """
+[learner]
+dimension = 8192
+marks = 1024
+heterogeneity = 0.3
+learning_rate = 1e-4
+[random_faults]
+kinds = ["kill"]
+on = 1.0
+per_hour = 300
+for_s = [1, 5]
+"""
+SHARDS = f"{RECIPE}\nouter.shards = 4"
 FAR_APART = """
 [network]
 latency_s = 0.2
@@ -123,6 +136,8 @@ BUGS = [
     Bug(planted.acceptance_forgotten, "agreement", STALLS, seconds=45, first_seed=3),
     Bug(planted.contribution_subtracted_twice, "rebase"),
     Bug(planted.live_weights_left_behind, "rebase"),
+    Bug(planted.resumption_disabled, "conservation", KILLS, seconds=90, run=SHARDS),
+    Bug(planted.dead_contribution_counted_twice, "conservation", KILLS, seconds=90, run=SHARDS),
     Bug(planted.progress_dropped, "lost-work", FAR_APART, seconds=60, run=RECIPE),
     Bug(planted.member_never_planned, "lost-work", seconds=240, run=RECIPE),
     Bug(planted.old_checkpoints_deleted_first, "checkpoints", CRASHES, seconds=75, first_seed=3),

@@ -219,7 +219,7 @@ class MergeValues:
         """Return the inputs for ``moved``. Those that ``pending`` lacks come from the live weights. May block."""
 
         def encode(weights: Tensor) -> list[Data]:
-            return [self._encode(base, pending, partition, weights) for partition in moved]
+            return [self.encode_partition(base, pending, partition, weights) for partition in moved]
 
         if all(partition in pending.sent for partition in moved):
             return [pending.sent[partition].data for partition in moved]
@@ -235,7 +235,7 @@ class MergeValues:
             return {}
         return dict(enumerate(self.encode(base, pending, range(len(self.partitions)))))
 
-    def _encode(
+    def encode_partition(
         self, base: ModelOuterState | None, pending: PendingContribution, partition: int, weights: Tensor
     ) -> Data:
         """Encode one partition of the flat ``weights``. Every attempt in a round gets the same bytes."""

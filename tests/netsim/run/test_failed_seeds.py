@@ -9,6 +9,8 @@ from gossamer.netsim.run.runner import run_seed
 CAMPAIGN = replace(load_scenario("users-swarm-test"), recipes=(5,))
 """The recipe is part of the run's id, which decides the order of proposers. These seeds failed under recipe 5."""
 SEEDS = {
+    65005: "a large model restarts from an old checkpoint",
+    65069: "a member trains on while an earlier offer is merged",
     66022: "volunteers lag behind a voter with a full disk",
     65046: "a slow proposer refuses the next turn",
     64183: "proposers compete during long evaluations",
