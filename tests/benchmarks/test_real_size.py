@@ -3,7 +3,7 @@
 import pytest
 
 from benchmarks.merge.real_size import scripts
-from benchmarks.merge.real_size.__main__ import DEFAULT_CASES, main
+from benchmarks.merge.real_size.__main__ import CRASHES, DEFAULT_CASES, main
 from benchmarks.merge.real_size.cases import Case
 from benchmarks.merge.real_size.measure import measure
 
@@ -27,11 +27,11 @@ SMALL_CASES = (
 )
 """One case of each script, with few members, values or earlier merges to save time."""
 LARGE_CASES = [
-    pytest.param(name, marks=pytest.mark.slow) for name in DEFAULT_CASES if name not in SMALL_CASES
+    pytest.param(name, marks=pytest.mark.slow) for name in DEFAULT_CASES if name not in SMALL_CASES + CRASHES
 ]
 
 
-@pytest.mark.parametrize("name", [*SMALL_CASES, *LARGE_CASES])
+@pytest.mark.parametrize("name", [*SMALL_CASES, *CRASHES, *LARGE_CASES])
 def test_case_meets_its_limits(name):
     outcome = measure(Case.parse(name))
     assert outcome.faults == [], outcome

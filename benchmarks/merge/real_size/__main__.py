@@ -1,6 +1,6 @@
 """Simulate members that join, return and leave a pretraining run with real sizes, links and timeouts.
 
-    python -m benchmarks.merge.real_size [--seed N] [--verbose] [SCRIPT-WORD-... ...]
+    python -m benchmarks.merge.real_size [--seed N] [--verbose] [--crashes | SCRIPT-WORD-... ...]
 
 It prints the figures of each case, and exits with 1 if one misses a limit or a checker fails.
 """
@@ -15,6 +15,9 @@ from benchmarks.merge.real_size.cases import WORDS, Case
 from benchmarks.merge.real_size.measure import Outcome, measure
 from benchmarks.merge.real_size.scripts import SCRIPTS
 
+CRASHES = tuple(
+    f"crash-members3-age1{words}" for words in ("", "-twice", "-trainer", "-old", "-old-twice", "-old-late")
+)
 DEFAULT_CASES = (
     "steady-age8",
     "join",
@@ -43,6 +46,7 @@ DEFAULT_CASES = (
     "join-size1700",
     "join-members11-joiners8",
     "crowd-members32-age1-partitions128",
+    *CRASHES,
 )
 
 
@@ -54,11 +58,12 @@ def main(argv: list[str] | None = None) -> int:
         formatter_class=argparse.RawDescriptionHelpFormatter,
     )
     parser.add_argument("cases", nargs="*", default=DEFAULT_CASES, help=f"default: {' '.join(DEFAULT_CASES)}")
+    parser.add_argument("--crashes", action="store_true", help="run the default cases of the script crash")
     parser.add_argument("--seed", type=int, default=0)
     parser.add_argument("--verbose", action="store_true", help="print a timeline of merges, logs and status")
     arguments = parser.parse_args(argv)
     try:
-        cases = {name: _parse(name) for name in arguments.cases}
+        cases = {name: _parse(name) for name in (CRASHES if arguments.crashes else arguments.cases)}
     except ValueError as error:
         parser.error(str(error))
     has_failed = False

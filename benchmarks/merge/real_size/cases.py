@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 from dataclasses import dataclass
 from functools import cached_property
+from typing import Any
 
 from msgspec import UNSET
 from msgspec.structs import replace
@@ -47,6 +48,10 @@ WORDS = {
     "waitN": "wait N minutes for a member, even if that is past the limit",
     "partitionsN": f"at most N partitions instead of {PARTITIONS}; the real model has 128, which is slow to simulate",
     "public": "the spec with --public",
+    "trainer": "in a crash, only the trainer dies",
+    "old": "its checkpoint is older than a rotation, instead of just before its contribution",
+    "twice": "it is killed again, after another checkpoint",
+    "late": "it returns after the others have deleted the updates that it missed",
 }
 
 
@@ -66,19 +71,22 @@ class Case:
     wait: int = 0
     partitions: int = PARTITIONS
     public: bool = False
+    trainer: bool = False
+    old: bool = False
+    twice: bool = False
+    late: bool = False
 
     @classmethod
     def parse(cls, name: str) -> Case:
         """Parse ``SCRIPT-WORD-...``. Raises ValueError."""
         script, *words = name.split("-")
-        numbers = {}
+        fields: dict[str, Any] = {}
         for word in words:
             if re.sub(r"[1-9]\d*$", "N", word) not in WORDS or not word.islower():
                 raise ValueError(f"unknown word {word!r}; the words are {', '.join(WORDS)}")
-            if word != "public":
-                key = word.rstrip("0123456789")
-                numbers[key] = int(word.removeprefix(key))
-        case = cls(script, public="public" in words, **numbers)
+            key = word.rstrip("0123456789")
+            fields[key] = int(word.removeprefix(key)) if key != word else True
+        case = cls(script, **fields)
         if case.holders < 1:
             raise ValueError(f"{name} needs at least {case.joiners + 1} members")
         return case
@@ -100,6 +108,11 @@ class Case:
     def holders(self) -> int:
         """The number of members that are there throughout."""
         return self.members - self.joiners
+
+    @property
+    def has_marks(self) -> bool:
+        """Whether the case counts steps in the weights. That takes a slower learner."""
+        return self.script == "crash"
 
     @cached_property
     def spec(self) -> RunSpec:

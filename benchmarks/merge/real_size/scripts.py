@@ -11,6 +11,7 @@ import trio
 
 from benchmarks.merge.real_size.cases import MILLIONS, STATE_BYTES_PER_VALUE, UP_MBIT, Case
 from benchmarks.merge.real_size.costs import costs
+from benchmarks.merge.real_size.crash import crash
 from benchmarks.merge.real_size.swarm import SETUP_TIMEOUT_S, Swarm, node_of, until
 from benchmarks.merge.stand_in import MBIT
 from gossamer.netsim.world.network import Route
@@ -255,6 +256,7 @@ SCRIPTS = {
         slow,
         relayed,
         reboot,
+        crash,
         outage,
         fork,
         abandoned,

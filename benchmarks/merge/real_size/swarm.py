@@ -20,7 +20,13 @@ from gossamer.gossip.blobs.manifests import Blob
 from gossamer.gossip.merge.messages import MergeRecord
 from gossamer.gossip.messages import BlobRef
 from gossamer.netsim import checkers
-from gossamer.netsim.learners.quadratic import MUON_BYTES, Quadratic, quadratic_layout
+from gossamer.netsim.learners.quadratic import (
+    MUON_BYTES,
+    MarkingQuadratic,
+    Quadratic,
+    quadratic_layout,
+    quadratic_marks,
+)
 from gossamer.netsim.world.disk import SimDisk
 from gossamer.netsim.world.gathering import know_each_other, starting_together
 from gossamer.netsim.world.network import SimNetwork
@@ -38,6 +44,8 @@ SETUP_TIMEOUT_S = 4 * 3600.0
 """Bounds the waits that prepare a case. It exceeds two merges of the largest model on slow links."""
 MERGE_UPLOAD_BYTES_PER_VALUE = 0.05
 """What one of four members uploads during a merge."""
+MARKS = 1280
+"""As many as fit into every partition."""
 
 
 def node_of(machine: SimMachine) -> WeightsNode:
@@ -69,18 +77,28 @@ class Swarm:
         scale = Scale(case.values, case.stand_in_values)
         layout = quadratic_layout(case.stand_in_values, case.spec.exchange.fragments)
         self._partitions = len(merge_partitions(layout, case.spec, scale))
+        self.marks = (
+            quadratic_marks(MARKS, case.spec, case.stand_in_values, scale) if case.has_marks else None
+        )
         self.world = World(network, nursery, spec=case.spec, seed=seed, learners=self._learner, scale=scale)
         self.machines = [self._add_machine() for _ in range(case.members)]
         self.founder = self.machines[0]
         self.last = self.machines[-1]
         self.seen = Observations(self.machines)
-        self.checkers = checkers.build(self.world, self._checker_failed)
+        self.checkers = checkers.build(self.world, self._checker_failed, self.marks)
         self.world.observers += self.checkers
 
     def _learner(self, machine: SimMachine) -> Quadratic:
         spec = self.case.spec
         problem = replace(PROBLEM, dimension=self.case.stand_in_values, optimizer_bytes=MUON_BYTES)
-        learner = PooledQuadratic(spec, problem, run=run_id(spec), peer=machine.peer, part=None)
+        run, part = run_id(spec), (machine.number + 1, self.case.members)
+        learner = (
+            PooledQuadratic(spec, problem, run=run, peer=machine.peer, part=None)
+            if self.marks is None
+            else MarkingQuadratic(
+                spec, replace(problem, heterogeneity=0.0), self.marks, run=run, peer=machine.peer, part=part
+            )
+        )
         learner.read_data(machine.peer)
         return learner
 
@@ -111,7 +129,7 @@ class Swarm:
         async with starting_together(self.world, timeout_s=SETUP_TIMEOUT_S, poll_s=SAMPLE_S):
             for machine in founders:
                 await self.start(machine)
-                self._add_bypass(node_of(machine))
+                self.add_bypass(node_of(machine))
             self.nursery.start_soon(self._watch_swarm)
             self.nursery.start_soon(self._watch_status)
         self.require(
@@ -130,7 +148,7 @@ class Swarm:
         with self.bypassing_links():
             for machine in machines:
                 await self.start(machine)
-                self._add_bypass(node_of(machine))
+                self.add_bypass(node_of(machine))
             seen = self.observe()
             await self.reach("a merge with the latecomers", lambda: seen.have_merged(self.founder, *machines))
 
@@ -180,7 +198,7 @@ class Swarm:
         yield
         self._bypasses_links = False
 
-    def _add_bypass(self, node: WeightsNode) -> None:
+    def add_bypass(self, node: WeightsNode) -> None:
         fetch_over_links = node.fetcher.fetch_blob
 
         async def fetch(_: object, /, ref: BlobRef, holders: Sequence[PeerId], **options: Any) -> Blob:
