@@ -123,6 +123,7 @@ class Node(Generic[M]):
         self.blob_server = blobs or open_blobs(transport, disk, options)
         self.blob_server.reputation = contact.reputation
         self.store = self.blob_server.store
+        self.download_limiter = RateLimiter(options.download_bytes_per_s_max, late_s_max=LATE_S_MAX)
         self.fetcher = BlobFetcher(
             transport=transport,
             reputation=contact.reputation,
@@ -152,6 +153,15 @@ class Node(Generic[M]):
     @property
     def tokens(self) -> int:
         return self._learner.tokens
+
+    def reconfigure(self, options: NodeOptions) -> None:
+        """Replace the options while the node runs. Only those in ``LIVE_SETTINGS`` may differ."""
+        before, self.options = self.options, options
+        if options.upload_bytes_per_s_max != before.upload_bytes_per_s_max:
+            self.blob_server.set_limiter(rate_limiter_for(options.upload_bytes_per_s_max))
+        self.download_limiter.set_rate(options.download_bytes_per_s_max)
+        self.write_budget.setting = options.disk_bytes_per_day_max
+        self.pause.reconfigure(options)
 
     def problems(self) -> list[str]:
         return [problem for problem in self.mode.problems() if problem]

@@ -588,6 +588,8 @@ class NodeStatus(msgspec.Struct, frozen=True, kw_only=True):
     """Rejections by reason: malformed, signature, wrong-run, hash, non-finite, norm and so on."""
     checkpoint_step: int
     disk_bytes: int
+    awaiting_restart: list[str] = []
+    """The settings that have changed in config.toml, and apply only after a restart."""
     tensorboard_dir: str = ""
     """The folder to pass to ``tensorboard --logdir``; empty if the node writes none."""
 

@@ -13,12 +13,14 @@ from rich.markup import escape
 
 from gossamer.cli.common import CommandContext, command
 from gossamer.cli.views.status import plain_table
+from gossamer.common.errors import GossamerError
 from gossamer.common.limits import Limits
 from gossamer.common.system import files
 from gossamer.common.system.access import PRIVATE
 from gossamer.node.home.config import ConfigError, describe_settings, setting_as_toml
 from gossamer.node.home.config_file import load_config
 from gossamer.node.runs.run_options import load_run_config
+from gossamer.node.status import NodeStatus
 from gossamer.training.spec.models import HuggingFaceSpec, ModelSpec
 
 config_app = typer.Typer(
@@ -29,7 +31,10 @@ keys_app = typer.Typer(help="Show or replace this node's identity key.", no_args
 
 @command(config_app, "show")
 def config_show(common: CommandContext) -> None:
-    """Show every setting with its value and where the value comes from, including the options of the last run."""
+    """Show every setting with its value and where the value comes from, including the options of the last run.
+
+    A changed setting that the running node has not applied is marked as awaiting a restart.
+    """
     try:
         loaded = load_run_config(common.home, common.home.remembered_run(), os.environ)
     except ConfigError:
@@ -42,13 +47,25 @@ def config_show(common: CommandContext) -> None:
         raise
     table = plain_table("setting", "value", "from", overflow="fold")
     result = {}
+    awaiting = _awaiting_restart(common)
     for key, origin in loaded.origins.items():
         value = getattr(loaded.config, key)
-        table.add_row(key, "" if value is None else escape(setting_as_toml(key, value)), origin)
+        note = " [yellow](awaits a restart)[/]" if key in awaiting else ""
+        table.add_row(key, "" if value is None else escape(setting_as_toml(key, value)), origin + note)
         result[key] = {"value": str(value) if isinstance(value, Path) else value, "origin": origin}
+        if key in awaiting:
+            result[key]["awaits_restart"] = True
     # Scripts expect a boolean. The origin distinguishes the automatic choice from an explicit false.
     result["compile"]["value"] = bool(loaded.config.compile)
     common.print(result, table)
+
+
+def _awaiting_restart(common: CommandContext) -> list[str]:
+    """Return the changed settings that a running node has not applied."""
+    try:
+        return common.request("status", result_type=NodeStatus, timeout_s=3.0).awaiting_restart
+    except GossamerError:
+        return []
 
 
 @command(config_app, "paths")

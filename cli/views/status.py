@@ -87,6 +87,11 @@ def status_lines(status: NodeStatus) -> list[tuple[str, str]]:
     if status.refusals:
         reasons = ", ".join(f"{reason} {count}" for reason, count in sorted(status.refusals.items()))
         lines.append(("refused", escape(reasons)))
+    if status.awaiting_restart:
+        changed = escape(", ".join(status.awaiting_restart))
+        lines.append(
+            ("config", f"awaiting a restart: {changed}    to apply: gossamer stop, then gossamer run")
+        )
     # Nodes of earlier versions report only one problem.
     problems = status.problems or [status.problem]
     lines += [("warn", f"[yellow]{escape(one_line(problem))}[/]") for problem in problems if problem]

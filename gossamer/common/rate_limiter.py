@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import trio
 
+UNLIMITED_BYTES_PER_S = 1e15
+
 
 class RateLimiter:
     """Schedules transfers so that their combined rate stays below ``bytes_per_s_max``.
@@ -13,9 +15,13 @@ class RateLimiter:
     """
 
     def __init__(self, bytes_per_s_max: float, *, late_s_max: float = 0.0) -> None:
-        self._seconds_per_byte = 1.0 / bytes_per_s_max
+        self.set_rate(bytes_per_s_max)
         self._late_s_max = late_s_max
         self._free_s = 0.0
+
+    def set_rate(self, bytes_per_s_max: float) -> None:
+        """Change the rate for the transfers that are not yet scheduled. 0 lifts the limit."""
+        self._seconds_per_byte = 1.0 / (bytes_per_s_max or UNLIMITED_BYTES_PER_S)
 
     def bytes_in(self, seconds: float) -> int:
         return int(seconds / self._seconds_per_byte)

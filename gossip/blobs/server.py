@@ -80,6 +80,10 @@ class BlobServer:
             self._transport.serve(RANGE_PROTOCOL, self._answer_range)
         self._serving = True
 
+    def set_limiter(self, limiter: RateLimiter | None) -> None:
+        """Replace the configured upload limit, also for the transfers in progress."""
+        self._limiter = limiter
+
     def uplink_bytes_per_s(self) -> float | None:
         """Return the upload bandwidth that recent uploads have shown, or None if there were none."""
         return self.uplink.bytes_per_s()

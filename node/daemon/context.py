@@ -31,6 +31,7 @@ from gossamer.gossip.discovery.public.relays import PublicRelays, relays_in
 from gossamer.node.daemon.control.socket import serve_control
 from gossamer.node.daemon.dashboard.local_node import LocalNodeSource
 from gossamer.node.daemon.dashboard.server import serve_dashboard
+from gossamer.node.daemon.live_settings import LiveSettings
 from gossamer.node.daemon.monitoring.logs import announce
 from gossamer.node.daemon.monitoring.metrics_server import listen_for_metrics
 from gossamer.node.daemon.network.chosen_ports import ChosenPorts
@@ -70,6 +71,7 @@ LanPeers = trio.MemoryReceiveChannel[PeerInfo]
 @dataclass(frozen=True, slots=True, kw_only=True)
 class DaemonContext:
     start: NodeStart
+    settings: LiveSettings
     limits: Limits
     identity: Identity
     transport: Libp2pTransport
@@ -96,7 +98,8 @@ class DaemonContext:
 
     @property
     def config(self) -> NodeConfig:
-        return self.start.config
+        """The settings in force, some of which may change while the daemon runs."""
+        return self.settings.config
 
     @property
     def public_bootstrap(self) -> Sequence[str]:
@@ -125,6 +128,8 @@ async def open_daemon_context(
     startup = startup or Startup(config.name, wall_time_s=wall_time_s)
     run, spec, bootstrap = start.run_id, start.spec, start.bootstrap
     with home.lock():
+        settings = LiveSettings(start)
+        startup.annotate = settings.annotate
         identity = Identity.load(home.identity_file)
         for address in (*config.announce, *filter(parse_relay, config.listen)):  # These are sent to peers.
             check_address(address, chars_max=limits.address_chars_max)
@@ -147,6 +152,7 @@ async def open_daemon_context(
             contextlib.AsyncExitStack() as sockets,
             open_service_nursery() as services,
         ):
+            services.start_soon(settings.run)
             await ports.save(state, transport.listening)
             startup.peer, startup.run_id, startup.swarm_key = identity.peer, run, swarm_key
             startup.transport, startup.spec, startup.bootstrap = transport, spec, bootstrap
@@ -217,6 +223,7 @@ async def open_daemon_context(
             with _as_last_run(home, run):
                 yield DaemonContext(
                     start=start,
+                    settings=settings,
                     limits=limits,
                     identity=identity,
                     transport=transport,

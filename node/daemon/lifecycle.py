@@ -22,6 +22,7 @@ from gossamer.node.daemon.process.service_manager import ServiceManager
 from gossamer.node.daemon.process.signals import StopSignals
 from gossamer.node.daemon.public_run import public_run
 from gossamer.node.daemon.startup import Startup
+from gossamer.node.home.config import NodeConfig
 from gossamer.node.home.disk import LocalDisk
 from gossamer.node.home.folder import Home
 from gossamer.node.peers.contact import Contact, LocalPeer
@@ -155,6 +156,12 @@ async def _load_budget(contact: Contact, context: DaemonContext) -> BudgetKeeper
         path=file.name,
         wall_time_s=wall_time_s,
     )
+
+    def set_limits(config: NodeConfig) -> None:
+        keeper.budget.upload_bytes_max = config.upload_bytes_per_day_max
+        keeper.budget.download_bytes_max = config.download_bytes_per_day_max
+
+    context.settings.follow(set_limits)
     await keeper.load()
     return keeper
 

@@ -5,9 +5,9 @@ from __future__ import annotations
 import gc
 import random
 from collections.abc import Awaitable, Callable
-from dataclasses import replace
+from dataclasses import fields, replace
 from functools import partial
-from typing import cast
+from typing import Any, cast
 
 import structlog
 import torch
@@ -40,7 +40,7 @@ from gossamer.node.estimates.storage_needs import initial_quota, size_storage
 from gossamer.node.factory import build_node
 from gossamer.node.heap import keep_freed_memory, trim_heap
 from gossamer.node.history.run_history import read_history
-from gossamer.node.home.config import NodeConfig
+from gossamer.node.home.config import LIVE_SETTINGS, NodeConfig
 from gossamer.node.home.startup_marker import remove_startup_marker
 from gossamer.node.mode import Mode
 from gossamer.node.node import Node, open_blobs
@@ -88,6 +88,7 @@ def _check_started_by(started_by: StartedBy, config: NodeConfig, spec: RunSpec) 
 
 async def serve_node(context: DaemonContext, trainer: TrainerProcess | None = None) -> bool:
     remove_startup_marker(context.home)
+    context.settings.check = partial(_check_started_by, context.start.started_by, spec=context.spec)
     ACTIVITY.follows_log = True
     ACTIVITY.set("loading the model" if context.config.train else "starting")
     lobby = await _open_lobby(context)
@@ -156,11 +157,7 @@ async def _load_and_run(
         bootstrap=context.bootstrap,
         has_joined=context.start.started_by == "join",
         store_bytes_max=initial_quota(config.disk_bytes_max),
-        upload_bytes_per_s_max=config.upload_bytes_per_s_max,
-        disk_bytes_per_day_max=config.disk_bytes_per_day_max,
-        uplink_share=config.uplink_share,
         small_data_epochs=config.small_data_epochs,
-        download_bytes_per_s_max=config.download_bytes_per_s_max,
         limits=context.limits,
         allowed=context.allowed,
         swarm_key=context.swarm_key,
@@ -170,7 +167,7 @@ async def _load_and_run(
         # the swarm is waiting anyway.
         measures=[loss for loss in config.measure if loss != "start" or not context.bootstrap],
         trains=config.train,
-        hours=Hours.parse(config.hours) if config.train else None,
+        **_live_options(config),
     )
     run_folder = context.home.run_folder(run_id(context.spec))
     use_scratch_folder(run_folder)
@@ -191,6 +188,7 @@ async def _load_and_run(
         node = build_node(
             runtime, options, spec=context.spec, state=state, learner=training.learner, blobs=blobs
         )
+        context.settings.follow(lambda config: node.reconfigure(replace(options, **_live_options(config))))
         if not context.spec.one_byte and (layout := node.mode.layout()) is not None:
             extra = extra_state(context.spec.optimizer, layout)
             size_storage(
@@ -201,6 +199,13 @@ async def _load_and_run(
                 extra_state=extra,
             )
         return await _run(context, node, training, lobby, gateway)
+
+
+def _live_options(config: NodeConfig) -> dict[str, Any]:
+    """Return the node's options that may change while it runs."""
+    names = [field.name for field in fields(NodeOptions) if field.name in LIVE_SETTINGS]
+    hours = Hours.parse(config.hours) if config.train else None
+    return {name: getattr(config, name) for name in names} | {"hours": hours}
 
 
 async def _run(

@@ -7,6 +7,7 @@ from dataclasses import KW_ONLY, dataclass, field
 from typing import TYPE_CHECKING, Literal
 
 from gossamer.node.home.config import NodeConfig
+from gossamer.node.home.config_file import LoadedConfig
 from gossamer.node.home.folder import Home
 from gossamer.node.runs.run_options import RunOptions
 from gossamer.training.spec.run_spec import RunSpec, run_id
@@ -25,6 +26,8 @@ class NodeStart:
     run: RunSpec | bytes
     """Given only the id, the daemon reads the spec from disk or fetches it from the members."""
     _: KW_ONLY
+    configured: LoadedConfig | None = None
+    """The settings without any options, as they were read for ``config``."""
     bootstrap: Sequence[str] = ()
     """Multiaddrs of Gossamer peers, which end in ``/p2p/<peer id>``."""
     public_bootstrap: Sequence[str] = ()

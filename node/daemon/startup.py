@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable, Mapping, Sequence
-from typing import Any
+from typing import Any, cast
 
 import trio
 from msgspec.structs import replace
@@ -49,6 +49,8 @@ class Startup:
         """None until the node listens."""
         self.problem: Callable[[], str] = lambda: ""
         """Returns the problem that is delaying startup, or an empty string."""
+        self.annotate: Callable[[NodeStatus], NodeStatus] = lambda status: status
+        """Adds what the daemon knows to every status, before and after the node takes over."""
         self.lobby: Lobby | None = None
         self.history: RunHistory | None = None
         self.page_url: str | None = None
@@ -70,8 +72,11 @@ class Startup:
         self._began_s = trio.current_time()
 
     def take_over(self, handlers: Mapping[str, Handler]) -> None:
+        async def status(request: GetStatus) -> NodeStatus:
+            return self.annotate(cast(NodeStatus, await handlers["status"](request)))
+
         self.handlers.clear()
-        self.handlers.update({**handlers, "dashboard": self.dashboard})
+        self.handlers.update({**handlers, "status": status, "dashboard": self.dashboard})
 
     async def decline(self, _: Params) -> None:
         raise _not_yet()
@@ -101,7 +106,7 @@ class Startup:
             bytes_received=0 if traffic is None else traffic.bytes_received,
             refusals={} if traffic is None else dict(traffic.connections_refused),
         )
-        return status if self.lobby is None else self.lobby.annotate(status)
+        return self.annotate(status if self.lobby is None else self.lobby.annotate(status))
 
     async def stop(self, _: Stop) -> dict[str, Any]:
         """Cancel the startup. There is nothing to save yet."""

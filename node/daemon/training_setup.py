@@ -21,6 +21,7 @@ from gossamer.common.background import in_thread
 from gossamer.common.buffers import Data
 from gossamer.common.errors import GossamerError
 from gossamer.common.out_of_memory import explain_out_of_memory
+from gossamer.common.rate_limiter import RateLimiter
 from gossamer.gossip.blobs.store import BlobStore
 from gossamer.gossip.discovery.address_book import AddressBook
 from gossamer.gossip.merge.history.chain import RECORDS
@@ -47,7 +48,7 @@ from gossamer.node.model.layouts import facts_without_model, fetch_layout, read_
 from gossamer.node.model.notes import log_model_notes
 from gossamer.node.model.one_byte_result import subspace_ref
 from gossamer.node.model.service import ModelService
-from gossamer.node.node import rate_limiter_for
+from gossamer.node.node import LATE_S_MAX
 from gossamer.node.peers.contact import parse_bootstrap
 from gossamer.node.runs.subspace_files import own_subspace
 from gossamer.node.shared_data.origins import origin_of
@@ -433,12 +434,14 @@ async def _holders(context: DaemonContext) -> BaseProviders:
         await book.save()
     others = [peer for peer in reversed(book.peers()) if all(peer != each.peer for each in given)]
     known = [record for peer in others[:HOLDERS_KNOWN_MAX] if (record := book.get(peer)) is not None]
+    limiter = RateLimiter(0, late_s_max=LATE_S_MAX)
+    context.settings.follow(lambda config: limiter.set_rate(config.download_bytes_per_s_max))
     return BaseProviders(
         transport=context.transport,
         seeds=[*given, *known],
         run=run_id(context.spec),
         agent=AGENT,
         limits=context.limits,
-        limiter=rate_limiter_for(context.config.download_bytes_per_s_max),
+        limiter=limiter,
         is_slow=bool(context.spec.one_byte and context.spec.lora),
     )

@@ -22,11 +22,14 @@ class WriteBudget:
     """``setting`` is ``disk_bytes_per_day_max``. All intervals are 0 until the run's length is known."""
 
     def __init__(self, setting: int = 0, trained: int = 0) -> None:
-        self.daily_bytes = setting or min(
-            max(DAILY_BYTES_MIN, DAILY_BYTES_PER_VALUE * trained), DAILY_BYTES_MAX
-        )
+        self.setting = setting
+        self._automatic_bytes = min(max(DAILY_BYTES_MIN, DAILY_BYTES_PER_VALUE * trained), DAILY_BYTES_MAX)
         self.run_s = 0.0
         """The expected duration of the whole run."""
+
+    @property
+    def daily_bytes(self) -> int:
+        return self.setting or self._automatic_bytes
 
     def note_speed(self, steps_per_s: float, *, step: float, steps: int | None) -> None:
         """Update ``run_s``, unless nobody is training. ``steps`` is None if the run has no end."""

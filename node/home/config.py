@@ -43,7 +43,7 @@ MeasuredLoss = Literal["start", "own", "merged", "curve"]
 
 
 class NodeConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """The settings of one node. Byte counts can also be written with a unit, such as ``20 GiB``.
+    """The settings of one node. Sizes and rates can have a unit, such as ``20 GiB`` or ``8 Mbit/s``.
 
     Settings with a common prefix can be grouped in a TOML table: ``listen`` under ``[metrics]`` sets
     ``metrics_listen``.
@@ -209,8 +209,8 @@ class NodeConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
     upload_bytes_per_s_max: Annotated[
         int,
         _about(
-            "Upload rate limit in bytes per second; 0 means unlimited. Lower it to share a slow uplink."
-            " Unlimited transfers on a LAN can slow training down.",
+            'Upload rate limit, in bytes per second or with a unit such as "8 Mbit/s"; 0 means unlimited.'
+            " Lower it to share a slow uplink. Unlimited transfers on a LAN can slow training down.",
             ge=0,
         ),
     ] = 12_500_000
@@ -399,6 +399,19 @@ class NodeConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
 
 SETTING_TYPES = get_type_hints(NodeConfig, include_extras=True)
 
+LIVE_SETTINGS = (
+    "hours",
+    "disk_bytes_per_day_max",
+    "upload_bytes_per_s_max",
+    "uplink_share",
+    "download_bytes_per_s_max",
+    "upload_bytes_per_day_max",
+    "download_bytes_per_day_max",
+)
+"""The settings that apply while a node runs. ``DaemonContext.config`` and the field of the same name in
+``Node.options`` follow them, so code that reads either at each use needs nothing else.
+"""
+
 
 def default_config_text() -> str:
     lines = ["# Settings of this node. They are local and not part of any run.", ""]
@@ -415,7 +428,8 @@ def describe_settings() -> dict[str, tuple[str, str]]:
         meta: Meta = hint.__metadata__[0]
         value = getattr(defaults, key)
         shown = meta.examples[0] if value is None and meta.examples else value
-        described[key] = (meta.description or "", setting_as_toml(key, shown))
+        live = " A change applies while the node runs." if key in LIVE_SETTINGS else ""
+        described[key] = (f"{meta.description}{live}", setting_as_toml(key, shown))
     return described
 
 
@@ -430,15 +444,6 @@ def setting_as_toml(key: str, value: Any) -> str:
         case Path() | None:
             value = str(value or "")
     return tomli_w.dumps({key: value}).partition(" = ")[2].removesuffix("\n")
-
-
-def parse_bytes(text: str) -> int:
-    """Parse a size such as ``20 GiB``, ``1.5GB``, ``500kB`` or a plain byte count. Raises ValueError."""
-    match = re.fullmatch(r"\s*(\d+(?:\.\d+)?)\s*([kKMGT]?)(i?)B?\s*", text)
-    if match is None:
-        raise ValueError(f"{text!r} is not a size; write for example 20 GiB or 500 MB")
-    number, prefix, binary = match.groups()
-    return int(float(number) * (1024 if binary else 1000) ** " KMGT".index(prefix.upper() or " "))
 
 
 def parse_part(text: str) -> tuple[int, int]:

@@ -12,13 +12,13 @@ from typing import get_args
 import msgspec
 
 from gossamer.common.system import shell
+from gossamer.common.units import Period, parse_bytes
 from gossamer.common.user_text import UnreadableText, decode_text, parse_toml
 from gossamer.node.home.config import (
     SETTING_TYPES,
     ConfigError,
     NodeConfig,
     describe_settings,
-    parse_bytes,
     parse_part,
 )
 
@@ -26,6 +26,7 @@ ENVIRONMENT_PREFIX = "GOSSAMER_"
 _NOT_SETTINGS = frozenset({"GOSSAMER_HOME"})
 _MAY_BE_EMPTY = ("name", "display_name", "announce", "allow", "swarms", "advertise", "measure")
 """Settings for which an empty string is a valid value. For all others, an empty environment variable is ignored."""
+_PERIODS: dict[str, Period] = {"per_s_max": "second", "per_day_max": "day", "per_month_max": "month"}
 _OPTIONAL = (Path | None, str | None, tuple[int, int] | None)
 """Types of the settings without a default. An empty string in the file leaves them unset, as in ``config show``."""
 
@@ -120,7 +121,7 @@ def _convert(key: str, written: object, origin: str) -> object:
     try:
         if isinstance(value, str):
             if "bytes" in key:
-                value = parse_bytes(value)
+                value = parse_bytes(value, _PERIODS.get(key.partition("_bytes_")[2]))
             elif key == "part":
                 value = parse_part(value)
             elif Ellipsis in get_args(SETTING_TYPES[key].__origin__):

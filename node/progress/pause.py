@@ -101,6 +101,12 @@ class Pause:
         """True from the last step before a pause until a new trainer is ready. Heartbeats announce it."""
         self.has_freed_device = False
 
+    def reconfigure(self, options: NodeOptions) -> None:
+        """Follow changed hours. They end the effect of a ``resume``, which lasted until the old ones began."""
+        if options.hours != self._hours:
+            self._hours = options.hours
+            self._set(self._request if self._request.paused else PauseRequest())
+
     async def load(self) -> None:
         if stored := await FILE.load(self._runtime.disk, warning="the stored pause is damaged, ignoring it"):
             self._request = self._saved = stored

@@ -83,6 +83,7 @@ def resolve_start(home: Home, target: Target, request: StartRequest) -> NodeStar
         home,
         config,
         run,
+        configured=configured,
         bootstrap=peers,
         public_bootstrap=public_peers,
         may_change_port=configured.may_change_port and "listen" not in settings,

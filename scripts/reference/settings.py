@@ -20,7 +20,8 @@ is in the [run spec](RUN-SPEC.md) instead.
 
 A command-line option overrides the environment variable, which overrides `config.toml`, which overrides the default.
 A run [remembers its options](JOINING.md#resuming), until you change the corresponding setting.
-A node reads its settings once, at startup, and rejects unknown ones.
+A node rejects unknown settings. It follows changes to its traffic limits and hours while it runs. Other changes await a
+restart, as `gossamer status` and `gossamer config show` then say.
 
 ```sh
 gossamer init            # writes a config.toml with every setting commented out
@@ -28,7 +29,7 @@ gossamer config paths    # shows where that file is
 gossamer config show     # shows each setting's value and where it comes from
 ```
 
-* Byte counts accept a unit: `"20 GiB"`, `"500 MB"`.
+* Sizes and rates accept a unit: `"20 GiB"`, `"500 MB"`, `"8 Mbit/s"`, `"1 MB/s"`.
 * A setting's environment variable is `{ENVIRONMENT_PREFIX}` and its name in capitals.
   In a variable, separate the items of a list with commas.
 * Settings that share their first word can be grouped in a table: `listen` under `[metrics]` is `metrics_listen`.

@@ -46,8 +46,8 @@ class DayBudget:
     def __init__(self, *, upload_bytes_max: int, download_bytes_max: int) -> None:
         self.today = DayTraffic()
         """Initially the count stored by earlier processes, which may be from another day."""
-        self._upload_bytes_max = upload_bytes_max
-        self._download_bytes_max = download_bytes_max
+        self.upload_bytes_max = upload_bytes_max
+        self.download_bytes_max = download_bytes_max
         self._sent_total = 0
         self._received_total = 0
         self._discarded_day: int | None = None
@@ -98,10 +98,10 @@ class DayBudget:
 
     def _budgets(self, traffic: DayTraffic) -> Iterator[tuple[str, str, int, int]]:
         """Yield (setting name, verb, bytes used, limit) for each budget that is set."""
-        if self._upload_bytes_max:
-            yield "upload_bytes_per_day_max", "sent", traffic.bytes_sent, self._upload_bytes_max
-        if self._download_bytes_max:
-            yield "download_bytes_per_day_max", "received", traffic.bytes_received, self._download_bytes_max
+        if self.upload_bytes_max:
+            yield "upload_bytes_per_day_max", "sent", traffic.bytes_sent, self.upload_bytes_max
+        if self.download_bytes_max:
+            yield "download_bytes_per_day_max", "received", traffic.bytes_received, self.download_bytes_max
 
 
 class BudgetKeeper:

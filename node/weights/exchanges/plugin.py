@@ -14,7 +14,6 @@ from msgspec.structs import replace
 
 from gossamer.common.errors import GossamerError
 from gossamer.gossip.membership.states import is_paused
-from gossamer.node.node import rate_limiter_for
 from gossamer.node.status import MergePreview, NodeStatus
 from gossamer.node.weights.exchanges.exchange import Exchanger
 from gossamer.node.weights.exchanges.pairs import PairExchanger
@@ -45,7 +44,7 @@ class PeerExchanges:
         self._eligible = eligible
         self.problem = ""
         self.due, self._due = trio.open_memory_channel[Exchange](1)
-        wire, limiter = spec.exchange.wire, rate_limiter_for(node.options.download_bytes_per_s_max)
+        wire, limiter = spec.exchange.wire, node.download_limiter
         peers_max = Schedule.of(spec).peers_max
         self.snapshots = SnapshotServer(swarm, trainer, store=node.store, peers_max=peers_max, wire=wire)
         self._puller = SnapshotPuller(

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import json
 import random
+import sys
 from collections.abc import Callable
 from pathlib import Path
 
@@ -197,3 +199,23 @@ async def test_spent_daily_budget_survives_a_restart_and_training_continues(tmp_
     after = msgspec.json.decode(home.day_traffic_file.read_bytes(), type=DayTraffic)
     assert after.day == spent.day
     assert 2000 < after.bytes_sent < 4000
+
+
+async def test_changed_settings_reach_a_running_node(tmp_path: Path) -> None:
+    home = Home.at(tmp_path)
+    home.create()
+    Identity.create(home.identity_file)
+    home.config_file.write_text(settings := 'listen = ["/ip4/127.0.0.1/tcp/0"]\nthreads = 1\n')
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(daemon_main(home, load_config(home.config_file, environ={}).config, SPEC))
+        await finished(home, lambda status: status.merges)
+        home.config_file.write_text(f'{settings}hours = "00:00-23:59"\nlan = true\n')
+        status = await ask(home.control_socket, "status", result_type=NodeStatus)
+        shown = await trio.run_process(
+            [sys.executable, "-m", "gossamer", "config", "show", "--json", "--home", str(tmp_path)],
+            capture_stdout=True,
+        )
+        assert status.awaiting_restart == ["lan"]
+        assert [key for key, each in json.loads(shown.stdout).items() if "awaits_restart" in each] == ["lan"]
+        assert (await ask(home.control_socket, "status", result_type=NodeStatus)).hours == "00:00-23:59"
+        await ask(home.control_socket, "stop", Stop(), result_type=dict)

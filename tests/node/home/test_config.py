@@ -10,7 +10,6 @@ from gossamer.node.home.config import (
     ConfigError,
     NodeConfig,
     default_config_text,
-    parse_bytes,
     setting_as_toml,
 )
 from gossamer.node.home.config_file import load_config
@@ -161,12 +160,15 @@ def test_setting_round_trips_through_toml(tmp_path: Path, key: str, value: objec
     assert getattr(load_config(file, {}).config, key) == value
 
 
-@pytest.mark.parametrize(
-    ("text", "count"),
-    [("7", 7), ("20 GiB", 20 << 30), ("1.5GB", 1_500_000_000), ("500 kB", 500_000), ("64MiB", 64 << 20)],
-)
-def test_sizes_with_units(text: str, count: int) -> None:
-    assert parse_bytes(text) == count
+def test_each_limit_accepts_its_own_period() -> None:
+    environment = {
+        "GOSSAMER_UPLOAD_BYTES_PER_S_MAX": "8 Mbit/s",
+        "GOSSAMER_UPLOAD_BYTES_PER_DAY_MAX": "2 GB/day",
+    }
+    config = load_config(Path("absent"), environment).config
+    assert (config.upload_bytes_per_s_max, config.upload_bytes_per_day_max) == (10**6, 2 * 10**9)
+    with pytest.raises(ConfigError, match="not an amount per day"):
+        load_config(Path("absent"), {"GOSSAMER_UPLOAD_BYTES_PER_DAY_MAX": "8 Mbit/s"})
 
 
 def test_sizes_are_formatted_in_binary_units() -> None:

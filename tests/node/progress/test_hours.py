@@ -87,6 +87,18 @@ async def test_a_resume_outside_the_hours_lasts_until_they_next_end(autojump_clo
     assert [await machine.at(hour) for hour in (12, 23, 31, 46)] == [None, None, ("hours", 15), None]
 
 
+async def test_changed_hours_apply_at_once_and_leave_a_requested_pause(autojump_clock, nursery):
+    machine = Machine(nursery)
+    machine.pause.cancel()
+    machine.options.hours = Hours.parse("13-14")
+    machine.pause.reconfigure(machine.options)
+    assert [await machine.at(hour) for hour in (12, 13, 14)] == [("hours", 1), None, ("hours", 23)]
+    machine.pause.request(HOUR)
+    machine.options.hours = None
+    machine.pause.reconfigure(machine.options)
+    assert [await machine.at(hour) for hour in (14, 15)] == [("request", 1), None]
+
+
 async def test_a_pause_outlasts_the_hours_and_a_timed_one_returns_to_them(autojump_clock, nursery):
     machine = Machine(nursery)
     machine.pause.request(None)
