@@ -66,7 +66,7 @@ class MovePlanner:
     slots: Sequence[Slot]
     """Newest first. The oldest one of a round stands in for anything that a dead process has offered to it."""
     is_last_adopted: bool
-    """True if no process has adopted a merge after the base, so that only the next round can have a contribution."""
+    """True if no process has adopted a merge after the base, and any offer to the next round has a slot."""
     find: FindRecord
 
     def plan(self, record: MergeRecord, *, keeps_progress: bool = True) -> list[ShardMove]:
@@ -153,8 +153,9 @@ class MovePlanner:
         for merge in (shard, whole):
             if any(self._matches(slot.contribution, merge) for slot in self.slots):
                 return [merge]
-        if self.is_last_adopted and self.slots:
-            return [shard]  # Merges of the whole model are rare.
+        if self.is_last_adopted:
+            # Merges of the whole model are rare. Without a slot, the weight is a dead process's, from before a fork.
+            return [shard] if self.slots else []
         return [whole._replace(parent=None)]
 
 

@@ -98,7 +98,7 @@ class LiveWeights:
     def _plan(self, before: Base, after: Base, slots: Sequence[Slot]) -> Move:
         record = after.record
         assert record is not None
-        is_last_adopted = before.digest == self._global.head
+        is_last_adopted = before.digest == self._global.head and not self.progress.needs_slots
         planner = MovePlanner(self._local, self._values.shape, before, slots, is_last_adopted, self._find)
         shards = planner.plan(record, keeps_progress=not self.is_refused)
         is_lost = self._holds_weights_itself and not self._trainer.has_weights

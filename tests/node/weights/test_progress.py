@@ -33,7 +33,10 @@ class Member:
         self.rng = random.Random(seed)
         self.shards = range(rotation)
         self.shape = SimpleNamespace(
-            shards=[(number,) for number in self.shards], rules=SimpleNamespace(distrusts_branches=True)
+            shards=[(number,) for number in self.shards],
+            partitions=rotation,
+            shard_at=lambda height: [height % rotation],
+            rules=SimpleNamespace(distrusts_branches=True),
         )
         self.chain = [self.record(0, [])]
         self.offers = []
@@ -225,6 +228,15 @@ def test_shards_keep_their_progress_unless_a_stored_record_has_merged_them(is_ga
     base = Base(b"0", member.chain[0], state="held")
     moves = MovePlanner("us", member.shape, base, [], False, find).plan(member.chain[3])
     assert [move.is_replaced for move in moves] == [False, False, True, False]
+
+
+def test_progress_that_was_never_offered_is_kept_although_another_branch_counts_more_tokens():
+    """That branch has merged a dead process's offer, where the base has merged the smaller slot."""
+    member = Member(0, 4)
+    base, other = member.record(1, []), member.record(9, [])
+    base.work[0].tokens, other.work[0].tokens = 1, 36
+    planner = MovePlanner("us", member.shape, Base(b"1", base, state="held"), [], True, lambda _: None)
+    assert planner.plan(other) == [KEPT] * 4
 
 
 def test_replaced_and_rejected_tokens_are_discarded():
