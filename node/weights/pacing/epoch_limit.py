@@ -23,6 +23,10 @@ from gossamer.training.spec.run_spec import RunSpec
 
 RECENT_MERGES = 5
 """The merges from which the swarm's speed is estimated. Their median ignores a member's return with much work."""
+OVERDUE_FACTOR = 4
+"""Once a merge takes this many times as long as that speed predicts, the speed falls. Otherwise one merge just after a
+start could make the end seem seconds away for good, and a member calls no merge that would delay the final one.
+"""
 
 
 class Gain(NamedTuple):
@@ -72,7 +76,10 @@ class EpochLimit:
             self._advance_to(chain.current_round, now_s)
         usual = statistics.median_low([gain.tokens for gain in self._gains] or [0.0])
         speed = statistics.median_low([gain.tokens / gain.seconds for gain in self._gains] or [0.0])
-        expected = min(usual, speed * (now_s - self._counted_s))
+        elapsed_s = now_s - self._counted_s
+        if speed * elapsed_s > OVERDUE_FACTOR * usual:
+            speed = OVERDUE_FACTOR * usual / elapsed_s
+        expected = min(usual, speed * elapsed_s)
         self.step = min(self._total, self._first_step + scale * (self._tokens + expected))
         self.steps_per_s = scale * speed
 

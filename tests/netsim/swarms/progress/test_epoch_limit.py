@@ -3,6 +3,7 @@
 import random
 import statistics
 from functools import partial
+from types import SimpleNamespace
 
 import pytest
 import trio
@@ -19,6 +20,7 @@ from gossamer.netsim.world.trainer import trainer_of
 from gossamer.netsim.world.world import World
 from gossamer.node.costs import Costs
 from gossamer.node.progress.readings import Reading
+from gossamer.node.weights.pacing import epoch_limit
 from gossamer.node.weights.pacing.reported_epochs import ReportedEpochs
 from gossamer.node.weights.status import remaining_s
 from gossamer.training.data.sharing import SharedReader
@@ -238,6 +240,22 @@ def test_pauses_neither_skip_nor_repeat_data():
 
 def test_the_steps_end_a_run_whose_members_are_too_few_to_reach_the_limit():
     assert len(read_in(spec_with(4), [1, 1])) / SEQUENCES == pytest.approx(2, rel=0.02)
+
+
+def test_a_merge_just_after_a_start_does_not_promise_the_end_for_long(monkeypatch):
+    """A member calls no merge while the end seems to be seconds away."""
+    limit = epoch_limit.EpochLimit(spec_with(1), SEQUENCES, "us")
+    monkeypatch.setattr(limit, "_credit", lambda *_: {"us": 40})
+    chain = SimpleNamespace(head=b"0", current_round=SimpleNamespace(parent=b"0"))
+
+    def update(now_s, merges):
+        monkeypatch.setattr(epoch_limit, "_merges_since", lambda *_: merges)
+        limit.update(chain, head_step=0, steps_per_token=1 / BATCH, now_s=now_s)
+        return limit.steps_per_s
+
+    update(0.0, [])
+    assert update(0.1, [("record", "round")]) == pytest.approx(100)
+    assert update(60.0, []) < 1
 
 
 def test_the_time_remaining_counts_all_members():
