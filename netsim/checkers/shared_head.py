@@ -14,7 +14,6 @@ TRANSFERS_PER_REPAIR = 48
 class SharedHead(HealingChecker):
     """While the liveness phase has no fault, all running members soon have one head, also those outside the core.
 
-    A breach that is tolerated must also end before the next fault.
     Recipes before 5 cannot repair every fork, so they are not checked.
     """
 
@@ -24,7 +23,6 @@ class SharedHead(HealingChecker):
     def __init__(self, world: WorldView, report: ReportFailure, healing_s_max: float) -> None:
         super().__init__(world, report, healing_s_max)
         self._apart_since_s: dict[int, float] = {}
-        self._breach = ""
 
     def check(self, now_s: float) -> None:
         repairs_forks = self.world.spec.rules.decides_forks_by_heads
@@ -32,11 +30,7 @@ class SharedHead(HealingChecker):
             self._compare_heads(now_s)
         else:
             self._apart_since_s.clear()
-            self._report_breach()
-
-    def finished(self, now_s: float) -> None:
-        self.check(now_s)
-        self._report_breach()
+            self.report_breach()
 
     def _compare_heads(self, now_s: float) -> None:
         mergers = {machine.number: node.mode.merger for machine, node in self.running()}
@@ -47,17 +41,10 @@ class SharedHead(HealingChecker):
             if merger.head != mergers[first].head
         }
         apart_s = now_s - min(self._apart_since_s.values(), default=now_s)
-        self._breach = ""
+        breach = ""
         if apart_s and apart_s > APART_S_MAX + TRANSFERS_PER_REPAIR * self.transfer_s():
             heads = (
                 f"{number} {each.head_height}:{short_hash(each.head)}" for number, each in mergers.items()
             )
-            self._breach = (
-                f"connected members have had different heads for {apart_s:.0f} s: {', '.join(heads)}"
-            )
-        if not self.may_still_heal(apart_s):
-            self._report_breach()
-
-    def _report_breach(self) -> None:
-        if self._breach:
-            self.fail(self._breach)
+            breach = f"connected members have had different heads for {apart_s:.0f} s: {', '.join(heads)}"
+        self.note_trouble(apart_s, breach)

@@ -160,20 +160,25 @@ class MergeProgress(HealingChecker):
         if rank > self._rank:
             self._steps = dict(self._latest_steps)
             self._paced_since_s = now_s
-        can_commit = is_fault_free(self.world, now_s, HEALED_S) and self._is_due(nodes) and has_quorum(nodes)
+        is_calm = is_fault_free(self.world, now_s, HEALED_S)
+        if not is_calm and rank <= self._rank:
+            self.report_breach()
+        can_commit = is_calm and self._is_due(nodes) and has_quorum(nodes)
         if rank > self._rank or not can_commit:
             self._rank, self._waiting_since_s = max(rank, self._rank), None
-        elif self._waiting_since_s is None:
-            self._waiting_since_s = now_s
+            self.note_trouble(0.0)
         else:
+            self._waiting_since_s = self._waiting_since_s or now_s
             self._check_wait(nodes, now_s - self._waiting_since_s)
 
     def _check_wait(self, nodes: list[WeightsNode], waited_s: float) -> None:
         timeout_s = self._timeout_s + TRANSFERS_PER_MERGE * self.transfer_s()
-        if not self.may_still_heal(waited_s) and waited_s > timeout_s:
+        breach = ""
+        if waited_s > timeout_s:
             height = with_best_head(nodes).mode.merger.head_height
             problems = "; ".join(sorted({node.mode.merger.problem for node in nodes} - {""}))
-            self.fail(f"no merge for {waited_s:.0f} s after merge {height}: {problems or 'no reason given'}")
+            breach = f"no merge for {waited_s:.0f} s after merge {height}: {problems or 'no reason given'}"
+        self.note_trouble(waited_s, breach)
 
     def _is_due(self, nodes: list[WeightsNode]) -> bool:
         """Return whether the first merge point after the best head is due."""

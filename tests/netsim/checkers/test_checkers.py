@@ -350,12 +350,22 @@ def test_each_checker_detects_its_violation(script: Script, checker: str) -> Non
 
 
 @pytest.mark.parametrize(
-    ("healing_s_max", "checkers"), [(COMMIT_S + 30, {"progress"}), (2 * COMMIT_S + 60, set())]
+    ("healing_s_max", "ending", "checkers"),
+    [(COMMIT_S + 20, "merge", {"progress"}), (900, "merge", set()), (900, "fault", {"progress"})],
 )
-def test_a_late_merge_is_tolerated_only_within_the_healing_time(
-    healing_s_max: float, checkers: set[str]
+def test_a_late_merge_is_tolerated_only_if_it_comes_within_the_healing_time(
+    healing_s_max: float, ending: str, checkers: set[str]
 ) -> None:
-    assert caught(simulate(merges_never_due, machines=2, spec=OFTEN, healing_s_max=healing_s_max)) == checkers
+    async def script(world: World) -> None:
+        await merges_never_due(world)
+        if ending == "fault":
+            world.fault_free_since_s = None
+            await trio.sleep(10)
+        for machine in world.machines:
+            del machine.node.mode.merger.due
+        await trio.sleep(20)
+
+    assert caught(simulate(script, machines=2, spec=OFTEN, healing_s_max=healing_s_max)) == checkers
 
 
 def test_byzantine_machines_are_not_checked() -> None:
