@@ -69,6 +69,7 @@ class Rebase(BaseChecker):
                 self.fail("adopted global weights without rebasing its live weights", machine.number)
 
         self.hook(host.progress.started).after(started)
+        self.hook(trainer.kill).after(started)  # Its successor may have no checkpoint to resume.
         self.hook(host.live.rebase).before(rebase)
         self.hook(host.take).after(taken)
 

@@ -113,6 +113,12 @@ def test_no_step_is_lost_or_repeated_by_two_deaths_at_sampled_operations(spec) -
         assert run_with_deaths(cut, trainer_death=death, spec=spec, has_marks=True).problems == [], operation
 
 
+def test_trainer_can_die_in_the_first_merge_before_any_checkpoint() -> None:
+    assert (
+        run_with_deaths(trainer_death=TrainerDeath(20, RESTARTS_S[0]), seed=2, has_marks=True).problems == []
+    )
+
+
 def test_deleting_the_old_checkpoint_first_is_detected() -> None:
     """Only some seeds expose the bug, because an unsynced deletion survives a power cut at random."""
 
