@@ -102,6 +102,8 @@ class Place:
     """
     delay_ms: float = 0
     """Added to every packet in each direction. Delayed packets pass through user space, which costs CPU time."""
+    queue_ms: float = 200
+    """How long a packet may wait for the link before it is dropped."""
 
     def __post_init__(self) -> None:
         if not self.hidden and (self.random_ports or self.upnp or self.forwarded or self.second_nat):
@@ -188,7 +190,15 @@ class _Network:
         end = self._delayed(port, place.delay_ms) if place.delay_ms else port
         _ip(self._backbone, "link", "set", end, "master", f"net{place.subnet}", "up")
         _configure(namespace, "eth0", address, gateway=_public_address(place.subnet, 1))
-        limit = ("tbf", "rate", f"{place.mbit_per_s:g}mbit", "burst", "64kb", "latency", "200ms")
+        limit = (
+            "tbf",
+            "rate",
+            f"{place.mbit_per_s:g}mbit",
+            "burst",
+            "64kb",
+            "latency",
+            f"{place.queue_ms:g}ms",
+        )
         for side, interface in ((self._backbone, port), (namespace, "eth0")):
             _run("tc", "-n", side, "qdisc", "add", "dev", interface, "root", *limit)
 

@@ -18,6 +18,9 @@ RANGE_PROTOCOL = ProtocolName("/gossamer/shard-part/1")
 PUSH_PROTOCOL = ProtocolName("/gossamer/blob-push/1")
 """Small blobs sent without a request. It is served only in runs with the adaptive schedule."""
 
+DELAY_PROTOCOL = ProtocolName("/gossamer/delay/1")
+"""Probes with which a sender measures the queue on its uplink."""
+
 REQUEST_BYTES_MAX = 1024
 MANIFEST_BYTES_MAX = 320 << 10
 """Fits the hashes of the largest blob."""

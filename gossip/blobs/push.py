@@ -85,7 +85,7 @@ class BlobPusher:
     async def _send(self, peer: PeerId, stream: FlowStream, refs: Sequence[BlobRef], data: bytes) -> None:
         began_s = trio.current_time()
         await send_message(stream, BlobsFollow(blobs=list(refs)))
-        await self._server.send(stream, data)
+        await self._server.send(peer, stream, data)
         if await receive_message(stream, Ack, bytes_max=REQUEST_BYTES_MAX) is not None:
             round_trip_s = stream.agreed_s - began_s
             self._server.uplink.add(Upload(peer, len(data), began_s, trio.current_time(), round_trip_s))

@@ -15,13 +15,13 @@ from gossamer.common.buffers import Data
 from gossamer.common.errors import MalformedMessage, StreamBroken
 from gossamer.common.limits import DEFAULT_LIMITS, Limits
 from gossamer.common.rate_limiter import RateLimiter
-from gossamer.gossip.address_ranges import is_public_host
 from gossamer.gossip.blobs.fetcher import KEEP_ALIVE_BYTES_MAX, PACED_WRITE_BYTES, PACED_WRITE_S
 from gossamer.gossip.blobs.manifests import BlobMissing, chunk_count, chunk_size
 from gossamer.gossip.blobs.messages import (
     BLOB_PROTOCOL,
     CHUNK_BYTES,
     COALESCED_CHUNKS_MAX,
+    DELAY_PROTOCOL,
     RANGE_PROTOCOL,
     REQUEST_BYTES_MAX,
     ChunkFollows,
@@ -34,6 +34,7 @@ from gossamer.gossip.blobs.messages import (
 from gossamer.gossip.blobs.store import BlobStore
 from gossamer.gossip.blobs.uplink import UplinkEstimator, Upload
 from gossamer.gossip.blobs.upload_slots import SLOT_S_MAX, UploadScheduler, UploadSlot
+from gossamer.gossip.blobs.yielding import UplinkYielder, answer_probes, is_local
 from gossamer.gossip.notifier import ChangeNotifier
 from gossamer.gossip.reputation import PeerReputation
 from gossamer.p2p.flow import FlowStream
@@ -70,6 +71,7 @@ class BlobServer:
         self._limits = limits
         self.is_catching_up: Callable[[PeerId], bool] = lambda peer: False
         self.uplink = UplinkEstimator()
+        self.yielder = UplinkYielder(transport)
         self._lan_slots, self._internet_slots = UploadScheduler(), UploadScheduler()
         """Local and remote readers have separate slots: the speed of the LAN says nothing about that of the uplink."""
 
@@ -78,6 +80,7 @@ class BlobServer:
         if not self._serving:
             self._transport.serve(BLOB_PROTOCOL, self._answer_stream)
             self._transport.serve(RANGE_PROTOCOL, self._answer_range)
+            self._transport.serve(DELAY_PROTOCOL, answer_probes)
         self._serving = True
 
     def set_limiter(self, limiter: RateLimiter | None) -> None:
@@ -111,10 +114,9 @@ class BlobServer:
         self.uplink.confirmed(sum(self._readers.values()) - counted, trio.current_time())
 
     async def _answer_requests(self, peer: PeerId, stream: FlowStream) -> None:
-        host = self._transport.host_of(peer)
-        is_local = host is not None and not is_public_host(host)
+        slots = self._lan_slots if is_local(self._transport, peer) else self._internet_slots
         began_s = trio.current_time()
-        with UploadSlot(self._lan_slots if is_local else self._internet_slots, peer) as slot:
+        with UploadSlot(slots, peer) as slot:
             while (request := await self._next_request(peer, stream, WantManifest | WantChunk)) is not None:
                 try:
                     if isinstance(request, WantManifest):
@@ -141,7 +143,7 @@ class BlobServer:
                 chunk = await self._chunk_for(stream, request)
                 if part := chunk[request.offset : request.offset + request.size]:
                     await send_message(stream, ChunkFollows(size=len(part)))
-                    await self.send(stream, part)
+                    await self.send(peer, stream, part)
         except BlobMissing:
             await send_message(stream, NotHeld())
 
@@ -166,7 +168,7 @@ class BlobServer:
         chunk = await self._chunk_for(stream, request)
         if len(chunk) <= UNQUEUED_BYTES_MAX and not slot.granted:
             await send_message(stream, ChunkFollows(size=len(chunk)))
-            return await self.send(stream, chunk)
+            return await self.send(slot.peer, stream, chunk)
         sent = 0
         if not slot.granted:
             slot.scheduler.request(slot)
@@ -184,7 +186,7 @@ class BlobServer:
                 raise StreamBroken(f"an announced chunk is no longer available: {error.what}") from error
         timeout_s = self._limits.chunk_turn_s  # A stream also ends if the reader makes no progress.
         with trio.move_on_after(timeout_s):
-            await self.send(stream, memoryview(chunk)[sent:])
+            await self.send(slot.peer, stream, memoryview(chunk)[sent:])
             slot.chunks_sent += count
             if slot.can_continue and stream.unread:
                 return None  # The next request is already waiting, so keep the slot.
@@ -217,18 +219,24 @@ class BlobServer:
         while not await slot.wait_granted(KEEP_ALIVE_S):
             if sent == len(keep_alive) or trio.current_time() > latest_s:
                 raise StreamBroken("no upload slot became free in time")
-            await self.send(stream, keep_alive[sent : sent + 1])
+            await self.send(slot.peer, stream, keep_alive[sent : sent + 1])
             sent += 1
         return sent
 
-    async def send(self, stream: FlowStream, data: bytes | memoryview) -> None:
-        """Send raw bytes within the upload limit. Raises StreamBroken."""
-        # Under a rate limit, send small parts so that the reader does not detect a stall.
-        step = len(data)
-        if self._limiter is not None:
-            step = max(PACED_WRITE_BYTES, self._limiter.bytes_in(PACED_WRITE_S))
-        for offset in range(0, len(data), step):
-            part = data[offset : offset + step]
+    async def send(self, peer: PeerId, stream: FlowStream, data: bytes | memoryview) -> None:
+        """Send raw bytes within the upload limit, and at a rate that fills no queue. Raises StreamBroken."""
+        is_yielding = self.yielder.applies_to(peer)
+        while data:
+            size = self._part_bytes(len(data), is_yielding=is_yielding)
+            part, data = data[:size], memoryview(data)[size:]
             if self._limiter is not None:
                 await self._limiter.acquire(len(part))
+            if is_yielding:
+                await self.yielder.acquire(peer, len(part))
             await send_bytes(stream, part)
+
+    def _part_bytes(self, size: int, *, is_yielding: bool) -> int:
+        """At a limited rate, parts are small, so that the reader does not detect a stall."""
+        if self._limiter is not None:
+            size = max(PACED_WRITE_BYTES, self._limiter.bytes_in(PACED_WRITE_S))
+        return min(size, self.yielder.part_bytes() or size) if is_yielding else size

@@ -103,7 +103,7 @@ async def serve_node(context: DaemonContext, trainer: TrainerProcess | None = No
             trains=context.config.train,
         )
         context.startup.handlers["attach"] = gateway.attach
-        return await _load_and_run(context, lobby, gateway, trainer)
+        return await _load_and_run(context, lobby, gateway, trainer, services)
 
 
 async def _current_status(context: DaemonContext) -> NodeStatus:
@@ -137,7 +137,11 @@ async def _open_lobby(context: DaemonContext) -> Lobby:
 
 
 async def _load_and_run(
-    context: DaemonContext, lobby: Lobby, gateway: ProgramGateway, trainer: TrainerProcess | None
+    context: DaemonContext,
+    lobby: Lobby,
+    gateway: ProgramGateway,
+    trainer: TrainerProcess | None,
+    services: trio.Nursery,
 ) -> bool:
     config = context.config
     if not context.spec.probes_weights:
@@ -173,8 +177,10 @@ async def _load_and_run(
     use_scratch_folder(run_folder)
     # Serve blobs before the model loads, which may take minutes: nodes that start together need these files.
     blobs = open_blobs(context.transport, context.disk, options)
+    context.settings.follow(lambda config: setattr(blobs.yielder, "is_enabled", config.yield_uplink))
     await blobs.store.load()
     blobs.serve()
+    services.start_soon(blobs.yielder.run)
     paused = await starts_paused(runtime, options)
     async with open_training(
         context, blobs.store, runtime.compute, lobby.downloading, trainer, paused=paused

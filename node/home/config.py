@@ -214,6 +214,12 @@ class NodeConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
             ge=0,
         ),
     ] = 12_500_000
+    yield_uplink: Annotated[
+        bool,
+        _about(
+            "Slow uploads down when they delay other traffic on this line, so that calls and games keep working."
+        ),
+    ] = True
     uplink_share: Annotated[
         float,
         _about(
@@ -403,6 +409,7 @@ LIVE_SETTINGS = (
     "hours",
     "disk_bytes_per_day_max",
     "upload_bytes_per_s_max",
+    "yield_uplink",
     "uplink_share",
     "download_bytes_per_s_max",
     "upload_bytes_per_day_max",
