@@ -248,7 +248,7 @@ class Pause(_Fault, frozen=True, kw_only=True, tag="pause"):
 
 
 class Finish(_Fault, frozen=True, kw_only=True, tag="finish"):
-    """The machines' users run ``gossamer finish``, with ``--in`` if ``in_s`` is set."""
+    """The machines' users run ``gossamer finish``, with ``--in`` if ``in_s`` is set. Stewards decide alone."""
 
     in_s: Range = 0.0
 

@@ -32,6 +32,7 @@ from gossamer.gossip.reputation import PeerReputation
 from gossamer.node.estimates.time_remaining import Forecast, SwarmSpeeds
 from gossamer.node.estimates.write_budget import WriteBudget
 from gossamer.node.mode import Mode
+from gossamer.node.peers import stewards
 from gossamer.node.peers.block_list import BlockList
 from gossamer.node.peers.contact import Contact, Membership
 from gossamer.node.progress.loss_monitor import LossMonitor
@@ -196,7 +197,7 @@ class Node(Generic[M]):
     async def run(self) -> None:
         """Run until ``stop`` is called. Cancellation skips the checkpoint and the goodbye."""
         await self.store.load()
-        await self.contact.book.load()
+        await self.contact.load()
         await self.pause.load()
         await self.mode.restore()
         await self.block_list.load()
@@ -230,6 +231,17 @@ class Node(Generic[M]):
             await self.contact.anti_entropy.sync_with_all()
 
     # --- members ------------------------------------------------------------------------------------------------------
+
+    async def set_blocked(self, peer: PeerId, *, blocked: bool) -> None:
+        """Block a peer, or stop blocking it and forget its offenses. Raises GossamerError."""
+        stewardship = self.contact.stewardship
+        if stewardship.has_stewards:
+            stewards.set_blocked(stewardship, peer, blocked=blocked)
+            await stewards.publish_now(stewardship)
+        elif blocked:
+            await self.block_list.block(peer)
+        if not blocked:
+            await self.block_list.unblock(peer)
 
     def heartbeat_of(self, peer: PeerId) -> Heartbeat | None:
         return self.contact.registers.body_of(peer, "heartbeat", Heartbeat)

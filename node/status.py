@@ -2,14 +2,18 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from enum import StrEnum
 from typing import Literal
 
 import msgspec
 
 from gossamer.common.errors import GossamerError
-from gossamer.common.formatting import format_bytes, pluralize, rough_duration
+from gossamer.common.formatting import duration, format_bytes, pluralize, rough_duration
+from gossamer.gossip.presence.names import member_label
 from gossamer.node.version import VERSION
+
+LABELS_MAX = 6
 
 
 class Phase(StrEnum):
@@ -157,6 +161,8 @@ class FinishVotes(msgspec.Struct, frozen=True, kw_only=True):
     votes_needed: int
     ends_in_s: float | None = None
     """The time until the end on which enough members agree."""
+    by_steward: bool = False
+    """True if a steward decides alone."""
 
 
 class MemberContribution(msgspec.Struct, frozen=True, kw_only=True):
@@ -372,6 +378,25 @@ class RollbackStatus(msgspec.Struct, frozen=True, kw_only=True):
     """The merge that carried out the last rollback; 0 for none."""
 
 
+class StewardStatus(msgspec.Struct, frozen=True, kw_only=True):
+    """The stewards of a run, and their decisions that are in force."""
+
+    peers: list[str]
+    blocked: list[str] = []
+    ends_in_s: float | None = None
+    """0 once the decided end is due."""
+    rollback_to: int | None = None
+    """The merge to which the run has yet to return."""
+
+
+def stewards_text(peers: Sequence[str]) -> str:
+    """Tell a volunteer who decides about a run. Returns an empty string if its members vote."""
+    labels = ", ".join(member_label(peer, "") for peer in peers)
+    return (
+        labels and f"{labels} can end the run, roll it back and block members, but not control your machine"
+    )
+
+
 def cannot_roll_back() -> GossamerError:
     return GossamerError(
         "this run keeps no earlier merges to return to",
@@ -584,6 +609,8 @@ class NodeStatus(msgspec.Struct, frozen=True, kw_only=True):
     in_merges: MemberStanding | None = None
     """This and ``rollback`` are None unless the run sets ``merge.robust``."""
     rollback: RollbackStatus | None = None
+    stewards: StewardStatus | None = None
+    """None if the members decide by vote."""
     refusals: dict[str, int]
     """Rejections by reason: malformed, signature, wrong-run, hash, non-finite, norm and so on."""
     checkpoint_step: int
@@ -592,6 +619,31 @@ class NodeStatus(msgspec.Struct, frozen=True, kw_only=True):
     """The settings that have changed in config.toml, and apply only after a restart."""
     tensorboard_dir: str = ""
     """The folder to pass to ``tensorboard --logdir``; empty if the node writes none."""
+
+    @property
+    def is_steward(self) -> bool:
+        return self.stewards is not None and self.peer in self.stewards.peers
+
+    @property
+    def steward_labels(self) -> str:
+        return self._labels(self.stewards.peers if self.stewards else ())
+
+    @property
+    def steward_decisions(self) -> list[str]:
+        """Describe the decisions that are in force. ``stop_reason`` covers an end that is due."""
+        if (stewards := self.stewards) is None:
+            return []
+        texts = [f"the run ends in {duration(stewards.ends_in_s)}"] if stewards.ends_in_s else []
+        texts += [f"the run returns to merge {stewards.rollback_to}"] if stewards.rollback_to else []
+        return texts + ([f"blocked: {self._labels(stewards.blocked)}"] if stewards.blocked else [])
+
+    def _labels(self, peers: Sequence[str]) -> str:
+        names = {each.peer: each.name for each in self.peers}
+        labels = [
+            "this node" if peer == self.peer else member_label(peer, names.get(peer, "")) for peer in peers
+        ]
+        rest = len(labels) - LABELS_MAX
+        return ", ".join(labels[:LABELS_MAX]) + (f" and {rest} more" if rest > 0 else "")
 
     @property
     def is_custom(self) -> bool:

@@ -123,8 +123,10 @@ def finish(
 ) -> None:
     """End the run for all members, without waiting for the remaining steps.
 
-    It takes effect once half of the members have asked. An agreed time can be brought forward, but not put off.
-    Without --in, a request lasts until its node stops.
+    In a run with stewards, any of them decides alone, and can move or cancel a deadline.
+
+    Otherwise it takes effect once half of the members have asked. An agreed time can be brought forward, but not put
+    off. Without --in, a request lasts until its node stops.
     """
     from gossamer.gossip.membership.messages import FINISH_IN_S_MAX
     from gossamer.node.daemon.control.socket import Finish
@@ -142,6 +144,8 @@ def _finish_text(answer: FinishVotes, in_s: int | None) -> str:
     agreed = f"the run ends within {duration(answer.ends_in_s)}" if answer.ends_in_s else ""
     if (missing := answer.votes_needed - answer.votes) <= 0:
         return agreed or "the run ends as soon as the members have combined their last steps"
+    if answer.by_steward:
+        return "the run continues to its planned end"
     state = f"{agreed}; to end it sooner" if agreed else "the run continues; to end it"
     return f"{state}, {pluralize(missing, 'more member')} must run: gossamer finish" + (
         " --in TIME" if in_s else ""

@@ -166,22 +166,36 @@ def keys_show(common: CommandContext) -> None:
 def keys_renew(common: CommandContext) -> None:
     """Replace this home's identity key, for example after copying the home.
 
-    Training progress is kept, and the old key is saved next to the new one.
+    Training progress is kept, and the old key is saved next to the new one. In each stored run of which the old key
+    is a steward, the new one becomes a steward too.
     """
+    import trio
+
+    from gossamer.node.daemon.context import wall_time_s
+    from gossamer.node.runs.succession import appoint_successor
     from gossamer.p2p.identity.keys import Identity
 
     home = common.home
     file = home.identity_file
     with home.lock(), home.translate_errors():
-        former = Identity.load(file).peer
+        old, new = Identity.load(file), Identity.generate()
+        former, peer = old.peer, new.peer
+        stewarded = trio.run(appoint_successor, home, old, peer, wall_time_s())
         backup = file.with_name(f"identity-{former[-8:]}.key")
         files.replace(file, backup)
-        peer = Identity.create(file).peer
+        new.save(file)
     common.print(
-        {"peer": peer, "file": str(file), "former": {"peer": former, "file": str(backup)}},
+        {
+            "peer": peer,
+            "file": str(file),
+            "former": {"peer": former, "file": str(backup)},
+            "steward_of": stewarded,
+        },
         f"peer    {peer}  {escape(str(file))} (new, {PRIVATE}: back it up)\n"
         f"former  {former}  {escape(str(backup))} (do not use it while another node does)",
     )
+    if stewarded:
+        common.hint(f"steward both keys are now stewards of {', '.join(stewarded)}")
     common.hint("next    resume the same run: gossamer run")
 
 

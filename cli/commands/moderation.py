@@ -10,7 +10,7 @@ from rich.text import Text
 
 from gossamer.cli.common import CommandContext, command
 from gossamer.cli.views.contributions import contributions_table
-from gossamer.cli.views.moderation import block_text, held_against_lines, rollback_text
+from gossamer.cli.views.moderation import block_text, blocks_of, held_against_lines, rollback_text
 from gossamer.cli.views.status import peers_table
 from gossamer.common.errors import GossamerError
 from gossamer.gossip.presence.names import member_label
@@ -45,8 +45,9 @@ def peers(common: CommandContext) -> None:
 def block(common: CommandContext, peer: Peer) -> None:
     """Block a peer, also after a restart.
 
-    It is out of the merges once a majority of the other members block it. In a run without merge.robust, there is no
-    vote, and this node disconnects from the peer at once.
+    In a run with stewards, only they can, and each decides alone. Otherwise the peer is out of the merges once a
+    majority of the other members block it. In a run without merge.robust, there is no vote, and this node disconnects
+    from the peer at once.
     """
     _set_blocked(common, peer, blocked=True)
 
@@ -57,6 +58,20 @@ def unblock(common: CommandContext, peer: Peer) -> None:
     _set_blocked(common, peer, blocked=False)
 
 
+@command(peers_app, "appoint")
+def appoint(common: CommandContext, peer: Peer) -> None:
+    """Make a peer a steward of a public run, like you. This cannot be undone.
+
+    A steward can end the run, roll it back, block members and appoint further stewards.
+    """
+    from gossamer.node.daemon.control.socket import AppointSteward
+
+    found = find_peer(_status(common), peer)
+    common.request("appoint", AppointSteward(peer=found))
+    after = _status(common)
+    common.print(after.stewards, Text(f"{found} is a steward of the run"))
+
+
 def _set_blocked(common: CommandContext, name: str, *, blocked: bool) -> None:
     from gossamer.node.daemon.control.socket import Block
 
@@ -64,7 +79,7 @@ def _set_blocked(common: CommandContext, name: str, *, blocked: bool) -> None:
     common.request("block", Block(peer=peer, blocked=blocked))
     after = _status(common)
     is_out = next((each.state == "banned" for each in after.peers if each.peer == peer), None)
-    answer = {"peer": peer, "blocked": peer in after.blocked, "is_out": is_out}
+    answer = {"peer": peer, "blocked": peer in blocks_of(after), "is_out": is_out}
     common.print(answer, Text(common.target.adapt(block_text(after, peer))))
 
 
@@ -74,7 +89,7 @@ def find_peer(status: NodeStatus, name: str) -> str:
 
     if is_peer_id(name):
         return name
-    names = dict.fromkeys(status.blocked, "") | {each.peer: each.name for each in status.newcomers}
+    names = dict.fromkeys(blocks_of(status), "") | {each.peer: each.name for each in status.newcomers}
     names |= {each.peer: each.name for each in status.peers}
     suffix = name.lstrip("….")
     matches = [
@@ -98,11 +113,12 @@ def rollback(
     height: Annotated[
         int | None, typer.Argument(metavar="MERGE", min=1, help="The number of the merge to return to.")
     ] = None,
-    cancel: Annotated[bool, typer.Option("--cancel", help="Withdraw this node's vote.")] = False,
+    cancel: Annotated[bool, typer.Option("--cancel", help="Withdraw this node's vote or decision.")] = False,
 ) -> None:
-    """Vote to return the whole swarm to an earlier merge, or list the merges that are kept.
+    """Return the whole swarm to an earlier merge, or list the merges that are kept.
 
-    Once a majority votes for the same merge, all members drop their progress and continue from its weights.
+    Once a majority votes for the same merge, all members drop their progress and continue from its weights. In a run
+    with stewards, only they can, and each decides alone.
     """
     from gossamer.node.daemon.control.socket import Rollback
 

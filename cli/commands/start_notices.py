@@ -8,6 +8,7 @@ import trio
 from gossamer.cli.common import CommandContext
 from gossamer.cli.custom_runs import custom_spec
 from gossamer.common.system.access import PRIVATE
+from gossamer.gossip.stewards.stewardship import FILE as DECISIONS
 from gossamer.node.daemon.monitoring.logs import announce, short_peer
 from gossamer.node.daemon.monitoring.terminal import TERMINAL
 from gossamer.node.daemon.node_start import NodeStart
@@ -16,6 +17,7 @@ from gossamer.node.runs.past_runs import PastRun, past_run
 from gossamer.node.runs.stored_run import StoredRun
 from gossamer.node.starting.preparing import Prepared
 from gossamer.node.starting.privacy import KeyOutcome
+from gossamer.p2p.identity.keys import Identity
 from gossamer.training.spec.defaults import is_for_strangers
 from gossamer.training.spec.run_spec import RunSpec
 
@@ -67,9 +69,21 @@ def tell_prepared(common: CommandContext, prepared: Prepared) -> None:
     if prepared.has_new_key:
         detail(common, f"private   {key_file} (new, {PRIVATE})")
         detail(common, "next      invite others while this node runs: gossamer invite")
+    if spec and spec.stewards and not prepared.start.bootstrap:
+        _warn_unless_steward(common, spec, prepared.start.run_id)
     if spec and spec.one_byte and spec.lora and not key_file.exists():
         common.hint(
             "trust     no member can check another's probes; --private admits only those whom you invite"
+        )
+
+
+def _warn_unless_steward(common: CommandContext, spec: RunSpec, run: bytes) -> None:
+    """A spec may have been written in another home, or with an earlier key. Stored decisions may appoint this one."""
+    peer = Identity.load(common.home.identity_file).peer
+    if peer not in (spec.stewards or ()) and not (common.home.run_folder(run) / DECISIONS.path).exists():
+        common.warn(
+            f"warning   this node is not a steward of {spec.name}, so it cannot end the run or block a member\n"
+            f'fix       if the run is yours, stop, and add "{peer}" to the stewards in its spec'
         )
 
 
@@ -155,4 +169,9 @@ def _warn_unless_for_strangers(common: CommandContext, spec: RunSpec) -> None:
             f"warning   anyone can join, but {spec.name} lacks the rules for strangers:"
             " a few newcomers could outvote you and spoil the model\n"
             "fix       stop, and start a new run with them: gossamer train new public.toml --public"
+        )
+    elif not spec.stewards:
+        common.warn(
+            f"warning   anyone can join, and {spec.name} has no stewards: visitors that earn a vote could end it\n"
+            "fix       for a run that belongs to you: gossamer train new public.toml --public"
         )

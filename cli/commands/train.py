@@ -50,7 +50,7 @@ def new(
         typer.Option(
             "--public",
             help="Prepare the run for untrusted members: two members compute each sum, and newcomers must earn their"
-            " weight and their vote.",
+            " weight and their vote. This home's key becomes its steward.",
         ),
     ] = False,
 ) -> None:
@@ -73,19 +73,23 @@ def new(
     common.show_log(brief=True)
     with common.activity("reading the data" if model is None else "inspecting the model and the data"):
         from gossamer.cli.views import plan as view
+        from gossamer.node.planning.founder import as_requested
         from gossamer.node.planning.new_run import plan_run
         from gossamer.node.shared_data.origins import remember_origins
 
         plan = plan_run(request, config, common.doing)
     remember_origins(common.home, plan.spec, others.paths)
-    write_run(file, plan.spec, public=public)
+    spec = as_requested(common.home, request, plan.spec)
+    write_run(file, spec)
     if warning := view.unused_gpu_warning(plan):
         common.hint(warning)
     lines = view.plan_lines(plan, request)
+    lines += view.steward_lines(spec)
     lines += view.next_step_lines(file, plan, request, flags.columns, flags.for_run())
     if new_run.name is None and (public or new_run.share_data):
         lines.insert(0, view.name_line(request.name))
-    common.print({"file": str(file), **view.plan_facts(plan)}, escape(common.target.adapt("\n".join(lines))))
+    facts = {"file": str(file), **view.plan_facts(plan), **({"stewards": spec.stewards} if public else {})}
+    common.print(facts, escape(common.target.adapt("\n".join(lines))))
 
 
 @command(train_app, "continue")
@@ -156,6 +160,7 @@ def continue_last(
         plan_remaining_run,
         remembered_data,
     )
+    from gossamer.node.planning.founder import as_continued
     from gossamer.node.runs.past_runs import past_run
     from gossamer.node.runs.run_options import member_options
     from gossamer.node.runs.stored_run import StoredRun
@@ -190,6 +195,7 @@ def continue_last(
                 continue_run, home, past, plan.spec, learning_rate=learning_rate, which=weights_kind(which)
             )
         )
+    spec = as_continued(home, spec)
     write_run(file, spec)
 
     before = f"{past.spec.name} ({past.id.hex()[:16]}), {past.progress_text}"

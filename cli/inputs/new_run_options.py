@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import os
+import re
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Annotated, Any, Literal
@@ -15,6 +16,7 @@ from gossamer.cli.inputs.durations import time_argument
 from gossamer.cli.inputs.length_options import LengthOptions
 from gossamer.node.planning.request import Mix, RunRequest
 from gossamer.training.spec.models import RANK_MAX, SIZE_MAX, SIZE_MIN
+from gossamer.training.spec.sections import PEER_ID_PATTERN, STEWARDS_MAX
 from gossamer.training.spec.sizes import parse_size, size_text
 
 
@@ -32,6 +34,15 @@ def checked_learning_rate(text: str) -> float:
         if 0 < (rate := float(text)) <= 1:
             return rate
     raise typer.BadParameter(f"{text!r} is not a learning rate above 0 and up to 1, such as 2e-4")
+
+
+def _checked_stewards(peers: list[str] | None) -> list[str] | None:
+    for peer in peers or ():
+        if not re.fullmatch(PEER_ID_PATTERN, peer):
+            raise typer.BadParameter(f"{peer!r} is not a peer id, as printed by: gossamer keys show")
+    if len(peers or ()) >= STEWARDS_MAX:
+        raise typer.BadParameter(f"a run starts with at most {STEWARDS_MAX} stewards, including its founder")
+    return peers
 
 
 def _size_argument(size: int) -> str:
@@ -67,6 +78,13 @@ _NAME = _option(
     "--name",
     "Name of the run, which lists of runs and swarms show. Defaults to the name of the model or the spec file.",
     metavar="NAME",
+)
+_STEWARD = _option(
+    "--steward",
+    "With --public, the peer id of someone who may, like you, end the run, roll it back or block a member. Can be"
+    " repeated.",
+    metavar="PEER",
+    callback=_checked_stewards,
 )
 _LORA = _option(
     "--lora",
@@ -124,6 +142,7 @@ class NewRunOptions:
     name: Annotated[str | None, _NAME] = None
     share_data: Annotated[bool, _option("--share-data", SHARE_DATA_HELP)] = False
     mix: Annotated[str | None, _MIX] = None
+    steward: Annotated[list[str] | None, _STEWARD] = None
     lora: Annotated[bool, _LORA] = False
     rank: Annotated[int | None, _RANK] = None
     learning_rate: Annotated[float | None, _LEARNING_RATE] = None
@@ -164,6 +183,7 @@ class NewRunOptions:
             size=self.size,
             one_byte=self.one_byte,
             public=public,
+            stewards=tuple(self.steward or ()),
             share_data=self.share_data,
             sized_for=self.sized_for,
             starts_here=starts_here,
@@ -189,6 +209,7 @@ class NewRunOptions:
             ("--mix", self.mix),
             ("--share-data", self.share_data),
             ("--name", self.name),
+            *(("--steward", each) for each in self.steward or ()),
             ("--sized-for", self.sized_for),
             ("--steps", length.steps),
             ("--epochs", length.epochs),

@@ -23,6 +23,7 @@ import msgspec
 from gossamer.cli.testnet.node_process import NodeProcess, free_ports
 from gossamer.cli.views.advice import CommandTarget, display_path
 from gossamer.common.errors import GossamerError
+from gossamer.common.private_file import create_private
 from gossamer.common.system.files import delete_tree, write_text
 from gossamer.node.home.config import MeasuredLoss
 from gossamer.node.home.config_file import load_config
@@ -94,6 +95,8 @@ def prepare_nodes(plan: LaunchPlan) -> tuple[list[NodeProcess], list[NodeProcess
         _node(plan, f"node-{number}", number, port, spec_file)
         for number, port in enumerate(ports[: plan.nodes], start=1)
     ]
+    if plan.spec.stewards:
+        _give_steward_key(plan, swarm[0].home)
     swarm[0].measure = ["own"] if plan.alone else _losses_of_first_node(plan.spec)
     for node in swarm if plan.spec.train.patience else swarm[:1]:  # Early stopping needs a majority's curves.
         node.measure = [*node.measure, "curve"]
@@ -106,6 +109,13 @@ def prepare_nodes(plan: LaunchPlan) -> tuple[list[NodeProcess], list[NodeProcess
         if plan.mixed_data:
             remember_origins(node.home, plan.spec, plan.mixed_data)
     return swarm, alone
+
+
+def _give_steward_key(plan: LaunchPlan, home: Home) -> None:
+    """The spec had to name its steward before any node had a home."""
+    if not home.identity_file.exists():
+        home.create()
+        create_private(home.identity_file, supervisor_home(plan.folder).identity_file.read_bytes())
 
 
 def _assign_devices(nodes: list[NodeProcess], plan: LaunchPlan) -> None:
@@ -151,7 +161,9 @@ def _baseline_node(plan: LaunchPlan, number: int, port: int) -> NodeProcess:
     name = f"alone-{number}"
     needs_schedule = plan.spec.one_byte or plan.spec.shared_data or plan.spec.train.slowdown_max
     schedule = plan.spec.schedule if needs_schedule else ScheduleSpec(preset="final-only")
-    spec = msgspec.structs.replace(plan.spec, name=f"{plan.spec.name[:38]}.{name}", schedule=schedule)
+    spec = msgspec.structs.replace(
+        plan.spec, name=f"{plan.spec.name[:38]}.{name}", schedule=schedule, stewards=msgspec.UNSET
+    )
     spec_file = plan.folder / f"{name}.toml"
     write_text(spec_file, spec_as_toml(spec))
     node = _node(plan, name, number, port, spec_file, alone=True)

@@ -38,7 +38,8 @@ _DEVICE = typer.Option(
     help="Device for all nodes: cpu, cuda:N or mps. By default they are spread over this machine's GPUs.",
 )
 _PUBLIC = typer.Option(
-    "--public", help="Rehearse with the rules for strangers. The testnet is not announced."
+    "--public",
+    help="Rehearse with the rules for strangers, and the first node as the steward. The testnet is not announced.",
 )
 _PRIVATE = typer.Option(
     "--private", help="Add --private to the command for the real run. A testnet listens only on this machine."

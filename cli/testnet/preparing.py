@@ -30,11 +30,11 @@ from gossamer.common.system import shell
 from gossamer.node.home.config import NodeConfig
 from gossamer.node.planning import saved_specs
 from gossamer.node.planning.data_files import locate_data, resolve_data_path
+from gossamer.node.planning.founder import as_requested, founder_of
 from gossamer.node.planning.length import Length, find_local_model, plan_length
 from gossamer.node.planning.new_run import plan_run
 from gossamer.node.planning.request import LengthRequest, RunRequest
 from gossamer.node.starting.base_model import base_of, inspecting_trainer, needs_base_model, pin_base_model
-from gossamer.training.spec.defaults import for_strangers
 from gossamer.training.spec.run_spec import RunSpec, check_startable, load_run_spec, run_id
 from gossamer.training.spec.schedules import check_fan_out
 
@@ -98,6 +98,8 @@ def _prepare_run(
     else:
         spec = _model_spec(common, options, request, config)
         config = structs.replace(config, base_path=base_of(request.model, spec))
+    if spec.stewards:  # The first node gets this key.
+        spec = structs.replace(spec, stewards=(founder_of(supervisor_home(options.folder)),))
     if options.seed is not None:
         spec = structs.replace(spec, seed=options.seed)
     check_fan_out(spec, options.nodes)
@@ -131,7 +133,7 @@ def _builtin_spec(
     length = replace(request.length, members=options.nodes)
     plan = plan_run(replace(request, name=request.name or "testnet", length=length), config, common.doing)
     _tell_coverage(common, plan.length)
-    return for_strangers(plan.spec) if request.public else plan.spec
+    return as_requested(supervisor_home(options.folder), request, plan.spec)
 
 
 def _spec_from_file(file: Path, steps: int | None, base: Path | None) -> RunSpec:

@@ -8,18 +8,26 @@ from gossamer.gossip.presence.names import member_label
 from gossamer.node.status import MemberStanding, NodeStatus, RollbackStatus
 
 
+def blocks_of(status: NodeStatus) -> dict[str, str]:
+    """Return the peers that this node or a steward blocks, with the reasons."""
+    return status.blocked | dict.fromkeys(
+        status.stewards.blocked if status.stewards else (), "blocked by a steward"
+    )
+
+
 def held_against_lines(status: NodeStatus) -> list[str]:
     """Return a line for each member, including this node, against which something is held."""
-    entries = {"this node": _standing_items(status.in_merges)}
+    blocks = blocks_of(status)
+    entries = {"this node": [blocks.pop(status.peer, ""), *_standing_items(status.in_merges)]}
     for peer in status.peers:
         offences = ", ".join(f"{reason} ({count})" for reason, count in sorted(peer.offences.items()))
         entries[member_label(peer.peer, peer.name)] = [
-            status.blocked.get(peer.peer, ""),
+            blocks.get(peer.peer, ""),
             *_standing_items(peer.in_merges),
             offences and f"refused here for {offences}",
         ]
     listed = {peer.peer for peer in status.peers}
-    entries |= {peer: [reason] for peer, reason in status.blocked.items() if peer not in listed}
+    entries |= {peer: [reason] for peer, reason in blocks.items() if peer not in listed}
     return [
         f"  {one_line(label)}: {'; '.join(filter(None, items))}"
         for label, items in entries.items()
@@ -57,6 +65,8 @@ def block_text(status: NodeStatus, peer: str) -> str:
     """Return the effect of blocking or unblocking ``peer``."""
     member = next((each for each in status.peers if each.peer == peer), None)
     label, standing = member_label(peer, member.name if member else ""), member and member.in_merges
+    if status.stewards is not None:
+        return f"{label} is {'' if peer in status.stewards.blocked else 'not '}blocked from the run"
     if peer not in status.blocked:
         rest = f". It is still {_blocks_text(standing)}" if standing and standing.blocks else ""
         return f"this node does not block {label}{rest}"
@@ -88,6 +98,12 @@ def rollback_text(status: NodeStatus, rollback: RollbackStatus) -> str:
 
 
 def _rollback_advice(status: NodeStatus, rollback: RollbackStatus) -> str:
+    if status.stewards and status.stewards.rollback_to:
+        return f"the swarm is returning to merge {status.stewards.rollback_to}"
+    if status.stewards and rollback.merges:
+        if status.is_steward:
+            return "To return to one: gossamer merge rollback MERGE"
+        return f"only a steward can return the run to one of them: {status.steward_labels}"
     own = next((merge for merge in rollback.merges if status.peer in merge.voters), None)
     if own is None:
         if rollback.merges:

@@ -219,6 +219,15 @@ def name_line(name: str) -> str:
     return f"name     {name}, which others see before they join; set it with --name"
 
 
+def steward_lines(spec: RunSpec) -> list[str]:
+    if not spec.stewards:
+        return []
+    others = f" and {pluralize(len(spec.stewards) - 1, 'other')}" if len(spec.stewards) > 1 else ""
+    return [
+        f"stewards this home's key{others}; to start the run elsewhere, add that home's key with --steward"
+    ]
+
+
 def next_step_lines(
     file: Path, plan: RunPlan, request: RunRequest, columns: Columns | None, hardware: list[str]
 ) -> list[str]:

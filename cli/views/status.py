@@ -293,6 +293,7 @@ def _member_lines(status: NodeStatus) -> list[tuple[str, str]]:
         ),
         *([("stop", f"early, because {escape(status.stop_reason)}")] if status.stop_reason else []),
         *((label, escape(one_line(text))) for label, text in (status.result.rows() if status.result else ())),
+        *_steward_lines(status),
         *_standby_lines(status),
         *_waiting_lines(status),
         ("train", _training_text(status)),
@@ -312,6 +313,11 @@ def _member_lines(status: NodeStatus) -> list[tuple[str, str]]:
         ("disk", f"{stored} of shared weights  checkpoint at step {status.checkpoint_step:,}"),
         *([("charts", _tensorboard_command(status))] if status.tensorboard_dir else []),
     ]
+
+
+def _steward_lines(status: NodeStatus) -> list[tuple[str, str]]:
+    rows = [("stewards", status.steward_labels), ("decided", "; ".join(status.steward_decisions))]
+    return [(label, escape(one_line(text))) for label, text in rows if text]
 
 
 def _standby_lines(status: NodeStatus) -> list[tuple[str, str]]:

@@ -13,7 +13,7 @@ from gossamer.cli.views.status import one_line, plain_table, short
 from gossamer.common.formatting import format_bytes, pluralize, rough_duration
 from gossamer.node.estimates.member_needs import resources_text, traffic_limit_text
 from gossamer.node.home.config import NodeConfig
-from gossamer.node.status import steps_text
+from gossamer.node.status import steps_text, stewards_text
 
 if TYPE_CHECKING:
     from gossamer.p2p.identity.advert import Advert
@@ -39,6 +39,8 @@ class SwarmPreview(msgspec.Struct, frozen=True, kw_only=True):
     """True if the members' own programs train the run."""
     for_strangers: bool
     """True if the run has the rules that limit what newcomers can do."""
+    stewards: list[str] = []
+    """Those that the spec names. They may have appointed others."""
     is_one_byte: bool = False
     state: str | None = None
     """``waiting``, ``training`` or ``finished``."""
@@ -124,6 +126,7 @@ def preview_text(preview: SwarmPreview, config: NodeConfig, adapt_commands: Call
         ("traffic", _traffic_text(preview)),
         ("limit", traffic_limit_text(config)),
         ("rules", _rules_text(preview)),
+        ("stewards", stewards_text(preview.stewards)),
         ("fits", f"{_FITS[preview.fits]}: {preview.fit_detail[:DETAIL_CHARS_MAX]}"),
         ("fix", adapt_commands(preview.fit_fix[:DETAIL_CHARS_MAX])),
     ]

@@ -428,8 +428,8 @@ class ConnectionManager:
 
     async def _run_handshake(self, peer: PeerId) -> None:
         is_outbound = self._transport.dialled(peer) is not None
-        if not (is_outbound or self._handshake.has_room_for(peer)):
-            return  # Its own hello is refused.
+        if self._reputation.is_expelled(peer) or not (is_outbound or self._handshake.has_room_for(peer)):
+            return  # Its own hello is refused. Ours would succeed, and end its backoff.
         try:
             hello = await self._handshake.send_hello(peer)
         except CallRefused as refused:

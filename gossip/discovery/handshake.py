@@ -67,13 +67,13 @@ class HelloHandshake:
         )
 
     def has_room_for(self, peer: PeerId) -> bool:
-        """Former members may always return, or a founder that restarts could lose its place."""
+        """Stewards and former members may always return, or a founder that restarts could lose its place."""
         is_known = self._swarm.members.get(peer, trio.current_time()) is not None
-        return is_known or self._has_room()
+        return is_known or self._swarm.is_steward(peer) or self._has_room()
 
     def _has_room(self) -> bool:
         """Members that do not train hold no seat, but they still need connections and a part of every merge."""
-        alive = self._swarm.alive()
+        alive = [peer for peer in self._swarm.alive() if not self._swarm.reputation.is_expelled(peer)]
         beats = [self._registers.body_of(peer, "heartbeat", Heartbeat) for peer in alive]
         seated = sum(beat is None or not is_paused(beat) for beat in beats)
         return seated < self._capacity and len(alive) < ONLINE_PER_SEAT * self._capacity

@@ -28,6 +28,7 @@ RegisterKind = Annotated[str, Meta(min_length=1, max_length=16)]
 FINISH_IN_S_MAX = 366 * 86400.0
 MERGE_INTERVAL_S_MAX = 86_400
 RESULTS_VOTED_MAX = 64
+"""The most results that a heartbeat's vote may list. A merge that is kept for a steward may have more."""
 REGISTER_BODY_BYTES_MAX = 12 << 10
 RegisterBody = Annotated[bytes, Meta(max_length=REGISTER_BODY_BYTES_MAX)]
 
@@ -87,7 +88,7 @@ class RollbackVote(GossipMessage, frozen=True):
     """A vote to return to the merge at ``height``, which had these ``results``."""
 
     height: Annotated[int, Meta(ge=1, le=2**53)]
-    results: Annotated[tuple[BlobRef, ...], Meta(min_length=1, max_length=RESULTS_VOTED_MAX)]
+    results: Annotated[tuple[BlobRef, ...], Meta(min_length=1, max_length=1024)]
     after: Count
     """The height of the last rollback that the voter knows. The vote lapses with the next one."""
 

@@ -108,6 +108,8 @@ class RegisterTable:
         is_allowed: Callable[[GossipMessage], bool] = lambda body: True,
     ) -> None:
         self._is_allowed = is_allowed
+        self.is_steward: Callable[[PeerId], bool] = lambda peer: False
+        """Selects the few authors that are admitted even to a full table."""
         self._signer = signer
         self._run = run
         self._incarnation = incarnation
@@ -207,7 +209,7 @@ class RegisterTable:
         # This node itself takes one of the members_max places.
         if author in self._last_update_s or author == self._signer.peer:
             return True
-        if len(self._last_update_s) >= self._limits.members_max - 1:
+        if len(self._last_update_s) >= self._limits.members_max - 1 and not self.is_steward(author):
             silent = self._silent_authors(AUTHOR_SILENCE_S, now_s)
             if not silent:
                 return False

@@ -50,6 +50,8 @@ class Swarm:
         """Connects to a peer if necessary, or raises PeerUnreachable. The connection manager replaces it."""
         self.reroute: Callable[[PeerId], None] = lambda peer: None
         """Asks for another path to a peer whose transfer was too slow. The connection manager replaces it."""
+        self.is_steward: Callable[[PeerId], bool] = lambda peer: False
+        """Selects the peers that always have a seat. The contact replaces it."""
         self.peer_set: PeerSet = transport
         """The connected peers. The connection manager narrows this to those that completed the handshake."""
 

@@ -7,6 +7,7 @@ from dataclasses import dataclass
 from gossamer.gossip.membership.swarm import Swarm
 from gossamer.gossip.merge.history.catch_up import MergeCatchUp
 from gossamer.gossip.merge.history.chain import MergeChain
+from gossamer.gossip.merge.history.compliance import Compliance
 from gossamer.gossip.merge.history.non_voters import NonVoters
 from gossamer.gossip.merge.history.rivals import Rivals
 from gossamer.gossip.merge.host import MergeHost
@@ -28,3 +29,4 @@ class MergeContext:
     rivals: Rivals
     non_voters: NonVoters
     timeouts: MergeTimeouts
+    compliance: Compliance

@@ -20,6 +20,7 @@ from gossamer.gossip.merge.context import MergeContext
 from gossamer.gossip.merge.defense.guard import Guard, RobustGuard
 from gossamer.gossip.merge.history.catch_up import MergeCatchUp
 from gossamer.gossip.merge.history.chain import MergeChain
+from gossamer.gossip.merge.history.compliance import Compliance
 from gossamer.gossip.merge.history.followers import Followers
 from gossamer.gossip.merge.history.non_voters import NonVoters
 from gossamer.gossip.merge.history.rivals import Rivals
@@ -69,6 +70,7 @@ from gossamer.gossip.merge.transfer.seeding import Seeding
 from gossamer.gossip.merge.transfer.sources import BlobSources
 from gossamer.gossip.messages import BlobRef, GossipMessage
 from gossamer.gossip.notifier import ChangeNotifier
+from gossamer.gossip.stewards.stewardship import Stewardship
 from gossamer.p2p.transport import PeerId
 
 DEPARTURES_SAVED_EVERY_S = 0.5
@@ -107,6 +109,7 @@ class Merger:
         branches: BranchHost,
         disk: Disk,
         shape: MergeShape,
+        stewardship: Stewardship,
         is_near: Callable[[int, PeerId], bool],
         announce: Callable[[], VotingStatus],
         participation: ContributionPolicy | None = None,
@@ -141,6 +144,7 @@ class Merger:
         self._is_closed = False
         self.rivals = rivals
         self.non_voters = NonVoters()
+        self.compliance = Compliance(stewardship, chain, shape.rules)
         followers = Followers(
             chain,
             shape.rules,
@@ -158,6 +162,7 @@ class Merger:
             switch=self._switch,
             followers=followers,
             standby=witnesses.not_training,
+            compliance=self.compliance,
         )
         self._push: MergePush | None = None
         if pusher is not None:
@@ -193,6 +198,7 @@ class Merger:
             self.rivals,
             self.non_voters,
             self._timeouts,
+            self.compliance,
         )
         self.combiner = Combiner(context, branches, self._changed)
         self.guard = Guard()
@@ -400,6 +406,7 @@ class Merger:
     async def load(self) -> None:
         """Load the chain, the acceptor state and the departures from disk. Call this before ``run``."""
         await self.chain.load()
+        self.compliance.stewardship.learn(self.chain.current_round.decisions)
         self.attendance.start()
         await self.member.load()
         self.guard.loaded()
@@ -511,6 +518,7 @@ class Merger:
             else:
                 await self.chain.replace_branch(branch)
             record = branch[-1].record
+            self.compliance.moved_to(record)
             self._held.decided(record)
             self.watchdog.decided(record)
             self.non_voters.decided(record.absent)

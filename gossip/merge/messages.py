@@ -14,6 +14,7 @@ from msgspec import UNSET, Meta, UnsetType
 from gossamer.common.cbor import Broadcast
 from gossamer.common.limits import DEFAULT_LIMITS
 from gossamer.gossip.messages import Ack, BlobRef, Count, GossipMessage, Hash, PeerText, Signature
+from gossamer.gossip.stewards.messages import DecisionList
 from gossamer.p2p.transport import ProtocolName
 
 MERGE_PROTOCOL = ProtocolName("/gossamer/merge/1")
@@ -198,6 +199,8 @@ class MergeRecord(GossipMessage, frozen=True, kw_only=True, dict=True):
     """From recipe 5, the members without which a minority has gone on, and that have not returned; oldest first."""
     dispersion: Dispersion | UnsetType = UNSET
     """The median of what the owners found. It sets the outer momentum of the next merge."""
+    decisions: DecisionList | UnsetType = UNSET
+    """In a run with stewards, their decisions in force, oldest first. Absent while there are none."""
 
 
 class Acknowledgement(GossipMessage, frozen=True):

@@ -35,7 +35,8 @@ class Combinations(BaseChecker):
 
     Tokens are recounted from the contributions, so no branch can count twice. A branch may be dropped only if it
     clearly raises some member's loss. Strangers cap a rival's weight, and drop a branch for any rise, or unseen if a
-    member disbelieves its tokens or has no held-out data. This checker also fills the ``graph``.
+    member disbelieves its tokens or has no held-out data, or a rollback has undone it. This checker also fills the
+    ``graph``.
     """
 
     name = "combinations"
@@ -56,6 +57,11 @@ class Combinations(BaseChecker):
             if not is_believed or "curve" not in node.options.measures:
                 self._unexamined.add(branch.record)
 
+        def undone(is_undone: bool, head: BranchHead) -> None:
+            if is_undone:
+                self._unexamined.add(head.record)
+
+        self.hook(node.mode.merger.rivals.is_undone).after(undone)
         self.hook(node.mode.merger.chain.add).before(adding)
         self.hook(node.mode.branches.believes).after(judged)
 

@@ -14,7 +14,7 @@ from gossamer.gossip.merge.history.chain import RECORDS, MergeChain
 from gossamer.gossip.merge.messages import Ballot, CommittedRecord, MergeRecord
 from gossamer.gossip.merge.paxos.acceptor import AcceptorState
 from gossamer.gossip.merge.rounds.member import PROMISE
-from gossamer.gossip.merge.rules.record import MergeRound, electorate
+from gossamer.gossip.merge.rules.record import MergeRound, electorate, has_sums
 from gossamer.gossip.merge.timeouts import ABSENT_PERIODS
 from gossamer.gossip.messages import BlobRef, GossipMessage
 from gossamer.netsim.checkers.base import BaseChecker, MachineView, ReportFailure, WorldView, short_hash
@@ -32,6 +32,7 @@ class Monotonic(BaseChecker):
     The incarnation also keeps increasing across every kind of stop and across disk damage, where the clock
     replaces the lost value. The head survives every stop unless a record was damaged. The count
     falls, and a finished run resumes, only when a node changes branches, which ``fork-choice`` checks.
+    With stewards, the merge points also go back with a rollback or a combination.
     """
 
     name = "monotonic"
@@ -105,6 +106,8 @@ class Monotonic(BaseChecker):
         number = machine.number
         now = node.mode.trainer.step, node.mode.schedule.points_passed, node.mode.merger.head_participants
         before = self._counters.get(number, now)
+        if now[1] < before[1] and self._may_be_rewound(node):
+            before = before[0], 0, before[2]
         for what, value, earlier in zip(("step", "merge points", "participants"), now, before, strict=True):
             if value < earlier:
                 self.fail(f"{what} fell from {earlier} to {value}", number)
@@ -112,6 +115,10 @@ class Monotonic(BaseChecker):
         self._counters[number] = now[0], 0 if may_reopen else now[1], now[2]
         self._participants[number] = max(self._participants.get(number, 0), now[2])
         self._incarnations[number] = max(self._incarnations[number], node.contact.registers.incarnation)
+
+    def _may_be_rewound(self, node: WeightsNode) -> bool:
+        records = node.mode.merger.chain.records()
+        return bool(self.world.spec.stewards) and not all(has_sums(each.record) for each in records)
 
     def _check_heartbeat(self, number: int, beat: Heartbeat, *, paused: bool) -> None:
         # A node that is only paused may withdraw its goodbye.

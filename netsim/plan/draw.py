@@ -61,6 +61,7 @@ class SeedPlan:
     merge: MergeSpec | None
     recipe: RecipeNumber | None
     job: schema.Job | None
+    seed: int
     shifts: tuple[Shift, ...]
     routers: tuple[int, ...]
     """The router of each initial machine."""
@@ -79,7 +80,7 @@ class SeedPlan:
         yield from quiet_periods((), [calm_s, scenario.duration_s], slack_s)
 
     def apply_to(self, scenario: Scenario) -> Scenario:
-        scenario = with_job(scenario, self.job) if self.job else scenario
+        scenario = with_job(scenario, self.job, self.seed) if self.job else scenario
         run = replace(scenario.run, recipe=self.recipe or scenario.run.recipe, outer=self._outer_of(scenario))
         run = replace(run, init=self.init or run.init, merge=self.merge or run.merge)
         return replace(scenario, run=run, nodes=len(self.routers))
@@ -189,6 +190,7 @@ def plan(scenario: Scenario, seed: int) -> SeedPlan:
         merge=generator(seed, "merge").choice(scenario.merges) if scenario.merges else None,
         recipe=generator(seed, "recipe").choice(scenario.recipes) if scenario.recipes else None,
         job=job,
+        seed=seed,
         shifts=shifts,
         routers=routers,
         late_joins_s=late_joins_s,

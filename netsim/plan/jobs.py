@@ -7,6 +7,7 @@ from msgspec.structs import replace
 
 from gossamer.netsim.plan.registry import with_changes
 from gossamer.netsim.scenario import Job, LearnerSpec, Scenario
+from gossamer.netsim.world.world import SIGNERS
 from gossamer.training.spec.defaults import fine_tuning_run, for_strangers
 from gossamer.training.spec.models import HuggingFaceSpec, LoraSpec
 from gossamer.training.spec.pretraining import Pretraining, pretraining_outer
@@ -17,13 +18,14 @@ PARAMETERS, WIDTH = 360_000_000, 960
 ONE_EPOCH = SharedDataSpec(epochs=1.0, size_bytes=1, listing="0" * 64, listing_bytes=1)
 
 
-def with_job(scenario: Scenario, job: Job) -> Scenario:
+def with_job(scenario: Scenario, job: Job, seed: int = 0) -> Scenario:
+    """The steward of a public job is its first machine, whose key depends on ``seed``."""
     scenario = with_changes(scenario, job.change or {})
     is_real = job.kind == "real"
     run = scenario.run if is_real else _written_spec(scenario, job)
     return replace(
         scenario,
-        run=for_strangers(run) if job.public else run,
+        run=for_strangers(run, [SIGNERS[scenario.machines.signatures](seed, 0).peer]) if job.public else run,
         learner=LearnerSpec(kind="torch") if is_real else scenario.learner,
         keepers=int(job.keeper),
     )

@@ -279,7 +279,9 @@ class FaultInjector:
                 await trio.sleep(paused_s)
             case Finish():
                 for node in filter(None, (machine.node for machine in targets)):
-                    with contextlib.suppress(GossamerError):  # The run may be finished already.
+                    with contextlib.suppress(
+                        GossamerError
+                    ):  # The run may be finished, or this node no steward.
                         node.mode.request_finish(cancel=False, in_s=sample_range(rng, fault.in_s))
             case Join():
                 await self._join(targets, for_s, rng)

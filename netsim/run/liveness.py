@@ -106,5 +106,7 @@ class LivenessPhase:
         await trio.sleep(self._spec.finish_after_s)
         self._record_event("phase", self.core, "the members ask to finish", None)
         for number in self.core:
-            if (node := self._world.machines[number].weights_node) and not node.mode.has_final_merge():
+            node = self._world.machines[number].weights_node
+            may_ask = node and (node.contact.stewardship.is_steward or not node.spec.stewards)
+            if node and may_ask and not node.mode.has_final_merge():
                 node.mode.request_finish(cancel=False)

@@ -37,7 +37,12 @@ from gossamer.netsim.world.node_errors import capture_logged_errors, describe_er
 from gossamer.netsim.world.shared_work import memoize_registers, trust_own_encodings
 from gossamer.netsim.world.topology import draw_topology
 from gossamer.netsim.world.trace import Trace
-from gossamer.netsim.world.world import SimMachine, World, ed25519_signer, stub_signer, without_snapshots
+from gossamer.netsim.world.world import (
+    SIGNERS,
+    SimMachine,
+    World,
+    without_snapshots,
+)
 from gossamer.node.costs import Costs
 from gossamer.p2p.transport import PeerId
 from gossamer.training.spec.schedules import Schedule
@@ -223,7 +228,7 @@ class _Run:
             spec=scenario.run,
             seed=seed,
             learners=self._learners,
-            signer=stub_signer if scenario.machines.signatures == "stub" else ed25519_signer,
+            signer=SIGNERS[scenario.machines.signatures],
             eligible=self._eligible if scenario.topology != "full" else None,
             failed=self._node_failed,
             scale=scenario.scale,

@@ -120,6 +120,7 @@ class BranchForgers:
             absent=list(absent),
             participants_total=rules.participants_after(round_, recipe.points, contributors, recipe),
             work=rules.next_work(round_, contributors, recipe),
+            decisions=real.decisions,
         )
         return replace(record, left_out=rules.next_left_out(record, round_, recipe))
 

@@ -469,6 +469,9 @@ def ed25519_signer(seed: int, number: int) -> Identity:
     return Identity(Ed25519PrivateKey.from_private_bytes(blake3(f"netsim/{seed}/{number}".encode()).digest()))
 
 
+SIGNERS: dict[str, Callable[[int, int], Signer]] = {"stub": stub_signer, "ed25519": ed25519_signer}
+
+
 @contextlib.asynccontextmanager
 async def open_world(
     spec: RunSpec,

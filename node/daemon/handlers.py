@@ -13,6 +13,7 @@ from gossamer.node.base.base_location import base_files
 from gossamer.node.daemon.contact_handlers import ContactHandlers
 from gossamer.node.daemon.control.describe import describe
 from gossamer.node.daemon.control.socket import (
+    AppointSteward,
     Block,
     Evaluate,
     Finish,
@@ -38,6 +39,7 @@ from gossamer.node.model.export_request import Export
 from gossamer.node.model.requests import MeasureLoss, WriteExport, evaluation_reply
 from gossamer.node.model.results import with_result
 from gossamer.node.node import Node
+from gossamer.node.peers import stewards
 from gossamer.node.progress.pause import check_pausable, check_trains
 from gossamer.node.status import (
     FinishVotes,
@@ -88,6 +90,7 @@ class NodeHandlers(ContactHandlers):
             "resume": self.resume,
             "merge_now": self.merge_now,
             "block": self.block,
+            "appoint": self.appoint,
             "rollback": self.rollback,
             "finish": self.finish,
             "foretell_merge": self.preview_merge,
@@ -137,20 +140,30 @@ class NodeHandlers(ContactHandlers):
         return await self._mode.merge_now(MERGE_NOW_TIMEOUT_S)
 
     async def block(self, request: Block) -> dict[str, Any]:
-        peer, blocks = PeerId(request.peer), self._node.block_list
+        await self._node.set_blocked(self._other_peer(request.peer), blocked=request.blocked)
+        return {}
+
+    async def appoint(self, request: AppointSteward) -> dict[str, Any]:
+        stewards.appoint(self._node.contact.stewardship, self._other_peer(request.peer))
+        await stewards.publish_now(self._node.contact.stewardship)
+        return {}
+
+    def _other_peer(self, peer: str) -> PeerId:
         if not is_peer_id(peer) or peer == self._node.contact.local:
             raise GossamerError(
                 f"{peer!r} is not the id of another peer", fix="list the members: gossamer peers"
             )
-        await (blocks.block(peer) if request.blocked else blocks.unblock(peer))
-        return {}
+        return PeerId(peer)
 
     async def rollback(self, request: Rollback) -> dict[str, Any]:
         await self._mode.vote_rollback(request.height)
+        await stewards.publish_now(self._node.contact.stewardship)
         return {}
 
     async def finish(self, request: Finish) -> FinishVotes:
-        return self._mode.request_finish(cancel=request.cancel, in_s=request.in_s)
+        votes = self._mode.request_finish(cancel=request.cancel, in_s=request.in_s)
+        await stewards.publish_now(self._node.contact.stewardship)
+        return votes
 
     async def preview_merge(self, request: PreviewMerge) -> MergePreview:
         return await self._mode.preview_merge(request.bytes_max)

@@ -17,6 +17,7 @@ from gossamer.node.estimates.traffic import Traffic
 from gossamer.node.estimates.write_budget import DAY_S
 from gossamer.node.home.config import NodeConfig
 from gossamer.node.runs.run_options import OPTIONS_FILE
+from gossamer.node.status import stewards_text
 from gossamer.training.devices.selection import resolve_device
 from gossamer.training.inner.workload import workload_of
 from gossamer.training.models.pretrained import Pretrained
@@ -47,6 +48,8 @@ async def log_costs(
     needs = MemberNeeds.of(spec, footprint, base_bytes, trains=context.config.train)
     traffic = traffic_rows(spec, footprint.trained, await providers.overview(), context.config)
     rows = [("needs", str(needs)), *traffic]
+    if spec.stewards:
+        announce("stewards", [("stewards", stewards_text(spec.stewards))], peers=spec.stewards)
     announce(
         "costs of joining", rows, **asdict(needs), traffic=[f"{label}: {text}" for label, text in traffic]
     )

@@ -40,6 +40,7 @@ from gossamer.gossip.membership.register_table import RegisterTable
 from gossamer.gossip.membership.swarm import Swarm
 from gossamer.gossip.messages import GossipMessage
 from gossamer.gossip.reputation import PeerReputation
+from gossamer.gossip.stewards.stewardship import Stewardship
 from gossamer.node.peers.heartbeat_fields import is_allowed_in
 from gossamer.node.runtime import ContactOptions
 from gossamer.p2p.identity.advert import ABOUT_CHARS_MAX, ADDRESSES_MAX, Advert, AdvertClaim, sign_advert
@@ -131,6 +132,10 @@ class Contact:
             limits=limits,
             rng=rng,
         )
+        self.stewardship = Stewardship(self.swarm, disk, named=spec.stewards or (), wall_time_s=wall_time_s)
+        self.swarm.is_steward = self.registers.is_steward = lambda peer: (
+            peer in self.stewardship.known.stewards
+        )
         self.connections = ConnectionManager(
             self.swarm,
             book=self.book,
@@ -159,6 +164,10 @@ class Contact:
         self.bytes_received_today = 0
         self.allowance: Allowance | None = None
         """What is left of the daily data budget; None if there is no budget."""
+
+    async def load(self) -> None:
+        await self.book.load()
+        await self.stewardship.load()
 
     async def pause(self, why: str) -> None:
         """Leave the swarm gracefully and stay disconnected until ``resume``. ``why`` is shown to the user."""
@@ -257,7 +266,7 @@ class Contact:
     def start(
         self, nursery: trio.Nursery, on_heartbeat: HeartbeatHandler = lambda author, beat: None
     ) -> None:
-        """Start the networking tasks. Call this after loading the address book and publishing our own registers.
+        """Start the networking tasks. Call this after ``load``, and after publishing our own registers.
 
         ``on_heartbeat`` receives the newest heartbeat of each other member, after the member table has.
         """
@@ -265,6 +274,7 @@ class Contact:
         nursery.start_soon(self.connections.run)
         nursery.start_soon(self.reachability.run)
         nursery.start_soon(self.anti_entropy.run)
+        nursery.start_soon(self.stewardship.run)
         nursery.start_soon(self._follow_connections, self.transport.peer_events())
         if self.duplicate_key.named:
             nursery.start_soon(self.duplicate_key.probe_addresses)

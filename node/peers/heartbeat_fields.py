@@ -8,7 +8,7 @@ from typing import NamedTuple
 from msgspec import UNSET
 from msgspec.structs import replace
 
-from gossamer.gossip.membership.messages import Heartbeat
+from gossamer.gossip.membership.messages import RESULTS_VOTED_MAX, Heartbeat
 from gossamer.gossip.membership.states import KEEPING
 from gossamer.gossip.messages import GossipMessage
 from gossamer.training.spec.run_spec import RunSpec
@@ -65,6 +65,7 @@ def is_allowed_in(spec: RunSpec, body: GossipMessage) -> bool:
         and (body.pace is UNSET or spec.schedule.preset == "adaptive")
         and (body.stop_or_idle is UNSET or spec.train.patience is not UNSET or spec.is_custom)
         and (body.votes is UNSET or spec.merge.robust is True)
+        and not (body.votes and body.votes.rollback and len(body.votes.rollback.results) > RESULTS_VOTED_MAX)
         and (body.finish is UNSET or spec.rules.finishes_on_request)
         and (body.finish_in_s is UNSET or spec.has_deadlines)
         and (body.fingerprint is UNSET or (spec.is_custom and spec.rules.shares_program_state))

@@ -22,7 +22,7 @@ class Rendezvous:
         self._stopping.set()
 
     async def run(self) -> None:
-        await self.contact.book.load()
+        await self.contact.load()
         async with trio.open_nursery() as nursery:
             self.contact.start(nursery)
             await self._stopping.wait()

@@ -82,6 +82,8 @@ class RunRequest:
     learning_rate: float | None = None
     one_byte: bool = False
     public: bool = False
+    stewards: tuple[str, ...] = ()
+    """The stewards of a public run besides its founder."""
     share_data: bool = False
     sized_for: Hardware | None = None
     starts_here: bool = False
@@ -101,6 +103,8 @@ class RunRequest:
                 raise UsageError(f"{flag} needs a pretrained model: name one with --model")
         if self.mix.paths and not (self.model and self.share_data):
             raise UsageError("--mix needs --model and --share-data: all members train on the same mixture")
+        if self.stewards and not self.public:
+            raise UsageError("--steward is for public runs, because friends decide by vote: add --public")
         if self.size and not self.from_scratch:
             raise UsageError("--size describes a new model: add --from-scratch")
         if self.asks_for_all_weights:

@@ -18,6 +18,7 @@ from blake3 import blake3
 from gossamer.common.errors import GossamerError, UsageError
 from gossamer.common.system.files import replace
 from gossamer.node.home.folder import Home
+from gossamer.node.planning.founder import as_requested
 from gossamer.node.planning.request import RunRequest
 from gossamer.node.planning.spec_file import write_run
 from gossamer.node.runs.past_runs import past_runs
@@ -94,6 +95,7 @@ def given_options(request: RunRequest) -> dict[str, str]:
         "--mix": [(fixed_path(path), share) for path, share in zip(mix.paths, mix.shares, strict=True)]
         or None,
         "--public": "" if request.public else None,
+        "--steward": sorted(request.stewards) or None,
         "--steps": length.steps,
         "--epochs": length.epochs,
         "--for": length.time_s and f"{length.time_s / 60:.6f}m",
@@ -152,7 +154,7 @@ def save_spec(home: Home, request: RunRequest, spec: RunSpec) -> Path:
     home.specs_folder.mkdir(mode=0o700, exist_ok=True)
     file = home.specs_folder / f"{spec.name}.toml"
     remember_origins(home, spec, request.mix.paths)
-    write_run(file, spec, public=request.public)
+    write_run(file, as_requested(home, request, spec))
     file.with_suffix(".json").write_bytes(msgspec.json.encode(_Note.of(request)))
     return file
 

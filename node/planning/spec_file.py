@@ -10,7 +10,6 @@ import msgspec
 
 from gossamer.common.errors import GossamerError
 from gossamer.node.downloads.hub_data import HubName
-from gossamer.training.spec.defaults import for_strangers
 from gossamer.training.spec.models import HuggingFaceSpec, MlpSpec
 from gossamer.training.spec.pretraining import is_pretraining
 from gossamer.training.spec.recommended import Table
@@ -77,6 +76,7 @@ ABOUT_KEYS = {
     "measure_forgetting": "the verdict also shows the loss on general text.",
     "accumulate": "the number of such batches that make one step.",
     "recipe": "selects the defaults of all keys that this file omits.",
+    "stewards": "the peer ids of those who may end the run, roll it back or block a member (gossamer keys show).",
     "slowdown_max": "how many times as long the run may take to wait for a slow member with its own data.",
     "patience": "stop early once the held-out loss has risen and has not improved for this many steps.",
 }
@@ -106,10 +106,8 @@ def check_not_exists(file: Path) -> None:
         )
 
 
-def write_run(file: Path, spec: RunSpec, *, public: bool = False) -> None:
+def write_run(file: Path, spec: RunSpec) -> None:
     """Write ``spec`` with comments. Raises GossamerError, and writes nothing, if it could not be parsed back."""
-    if public:
-        spec = for_strangers(spec)
     text = _with_comments(fields_as_toml(_fields_to_write(spec)), _section_comments(spec))
     parse_run_spec(text, origin=f"called {spec.name}")
     try:

@@ -2,13 +2,14 @@
 
 The run ends at the earliest time to which half of the members agree. They could end it anyway, by reporting their last
 step. Every member that sees an agreed deadline makes it its own request and stores it, so that it outlasts restarts and
-the members that first asked.
+the members that first asked. In a run with stewards, their decision takes the place of all that.
 """
 
 from __future__ import annotations
 
 import math
 from collections.abc import Collection
+from typing import Protocol
 
 import msgspec
 import structlog
@@ -20,10 +21,13 @@ from gossamer.common.errors import GossamerError
 from gossamer.common.formatting import duration
 from gossamer.gossip.membership.messages import FINISH_IN_S_MAX, Heartbeat
 from gossamer.gossip.membership.states import STUCK
+from gossamer.gossip.stewards.messages import EndRun, LimitPace
+from gossamer.gossip.stewards.stewardship import Stewardship
 from gossamer.gossip.stored_file import JSON, StoredFile
 from gossamer.node.mode import Mode
 from gossamer.node.node import Node
 from gossamer.node.peers.heartbeat_fields import is_keeper
+from gossamer.node.peers.stewards import check_steward
 from gossamer.node.status import FinishVotes
 from gossamer.p2p.transport import PeerId
 
@@ -46,7 +50,59 @@ def already_finished() -> GossamerError:
     return GossamerError("this run is already finished", fix="export it: gossamer export --out PATH")
 
 
+class EndRequests(Protocol):
+    reason: str
+    """Why a run has ended on request."""
+
+    async def restore(self) -> None: ...
+    async def save(self) -> None: ...
+    def ask(self, in_s: float) -> None: ...
+    def follow(self, agreed_s: float) -> None: ...
+    def heartbeat(self, beat: Heartbeat) -> Heartbeat: ...
+    def count(self, roster: Collection[PeerId]) -> FinishVotes: ...
+
+
+class DecidedEnd:
+    """Implements ``EndRequests`` with the stewards' decisions, which are stored and passed on elsewhere."""
+
+    reason = "a steward decided to finish it"
+
+    def __init__(self, stewardship: Stewardship, points: int) -> None:
+        self._stewardship = stewardship
+        self._points = points
+
+    async def restore(self) -> None: ...
+    async def save(self) -> None: ...
+    def follow(self, agreed_s: float) -> None: ...
+
+    def ask(self, in_s: float) -> None:
+        check_steward(self._stewardship, "end it or change its deadline")
+        self._keep_progress()
+        self._stewardship.decide(EndRun(in_ms=round(1000 * in_s) if in_s < math.inf else None))
+
+    def _keep_progress(self) -> None:
+        """The earlier deadline may have taken the schedule beyond the limit on its pace, where it would be stuck."""
+        known = self._stewardship.known
+        if known.end and (limit := known.latest(LimitPace)):
+            point = min(self._points, self._stewardship.point_max(self._points, SAME_DEADLINE_S))
+            self._stewardship.decide(replace(limit.choice, point=int(point)))
+
+    def heartbeat(self, beat: Heartbeat) -> Heartbeat:
+        return beat
+
+    def count(self, roster: Collection[PeerId]) -> FinishVotes:
+        left_s = self._stewardship.ends_in_s()
+        is_decided = left_s < math.inf
+        return FinishVotes(
+            votes=int(is_decided), votes_needed=1, ends_in_s=left_s if is_decided else None, by_steward=True
+        )
+
+
 class FinishRequests:
+    """Implements ``EndRequests`` with the members' votes."""
+
+    reason = FINISH_REASON
+
     def __init__(self, node: Node[Mode]) -> None:
         self._node = node
         self._asks_now = False

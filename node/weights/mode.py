@@ -164,6 +164,7 @@ class WeightsMode:
             fragments=trainer.layout.fragments,
             merge_points=schedule.merge_points,
             exchanging=schedule.exchanges,
+            follows_rollbacks=bool(spec.stewards),
         )
         self.early_stopping = EarlyStopping(node, self.schedule, self.recorder, self.recipe)
         self.exchanges = build_exchanges(self)
@@ -243,6 +244,7 @@ class WeightsMode:
             branches=self.branches,
             disk=self.node.runtime.disk,
             shape=values.shape,
+            stewardship=self._contact.stewardship,
             is_near=self._is_near,
             announce=self._announce,
             participation=self.closing,
@@ -475,7 +477,7 @@ class WeightsMode:
         )
         if not (host.shape.closing and host.has_unmerged_progress and may_merge) or self.has_final_merge():
             return
-        if self.merger.is_catching_up:
+        if self.merger.is_catching_up or self._contact.stewardship.is_blocked:
             return
         timeout_s, is_merged = self.closing.timeout_s(), False
         log.info("merging the last steps before leaving", at_most=duration(timeout_s), brief=True)

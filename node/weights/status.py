@@ -88,6 +88,7 @@ def list_problems(mode: WeightsMode, learning_problem: str, left_out_advice: str
         *mode.defense.problems(),
         learning_problem,
         mode.node.stall_problem(),
+        mode.pace.speed_limit.problem if isinstance(mode.pace, AdaptivePace) else "",
         mode.slow_merges.problem,
         mode.slow_link.problem,
         _left_out_problem(mode.merge_host.progress.merges_missed, left_out_advice),

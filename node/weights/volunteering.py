@@ -7,7 +7,8 @@ A public run may drop a branch, and its founder trains whenever it is online. So
 * While it is *stale*: it was away, and has not yet met a member that is not stale. The run may have gone on without
   it, so it neither decides a merge nor counts as a follower of its branch.
 
-The founder and keepers never wait, and neither does a volunteer whose user insists.
+The founder and keepers never wait, and neither does a volunteer whose user insists. A member that a steward has
+blocked always does.
 """
 
 from __future__ import annotations
@@ -68,7 +69,7 @@ class Volunteering:
 
     def insist(self) -> bool:
         """Stop waiting until the next restart, and return whether this node was."""
-        if was_waiting := self.must_wait:
+        if was_waiting := self.is_stale or self._is_alone:
             self._applies = False
             self._node.publish_heartbeat()
         return was_waiting
@@ -85,10 +86,12 @@ class Volunteering:
 
     @property
     def must_wait(self) -> bool:
-        return self.is_stale or self._is_alone
+        return self.is_stale or self._is_alone or self._node.contact.stewardship.is_blocked
 
     @property
     def problem(self) -> str:
+        if self._node.contact.stewardship.is_blocked:
+            return "a steward has blocked this node from the run, so it no longer trains. To leave: gossamer stop"
         if (
             not self._is_alone
             or self._node.pause.is_active

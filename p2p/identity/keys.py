@@ -55,7 +55,12 @@ class Identity:
     def create(cls, path: Path) -> Identity:
         """Generate an identity and write it to the private file ``path``. Raises IdentityError if the file exists."""
         identity = cls.generate()
-        pem = identity._key.private_bytes(
+        identity.save(path)
+        return identity
+
+    def save(self, path: Path) -> None:
+        """Write the key to the private file ``path``. Raises IdentityError if the file exists."""
+        pem = self._key.private_bytes(
             serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8, serialization.NoEncryption()
         )
         try:
@@ -66,7 +71,6 @@ class Identity:
                 why="overwriting it would change this node's peer id permanently",
                 fix=["use that one: gossamer keys show", "or move it away first"],
             ) from error
-        return identity
 
     @classmethod
     def load(cls, path: Path) -> Identity:

@@ -89,9 +89,12 @@ def simulate(
 
     def learner(machine: SimMachine) -> Quadratic:
         run, part = run_id(spec), (machine.number % machines + 1, machines)
-        if marks is None:
-            return Quadratic(spec, problem, run=run, peer=machine.peer, part=part)
-        return MarkingQuadratic(spec, MARKED_PROBLEM, marks, run=run, peer=machine.peer, part=part)
+        if marks is not None:
+            return MarkingQuadratic(spec, MARKED_PROBLEM, marks, run=run, peer=machine.peer, part=part)
+        quadratic = Quadratic(spec, problem, run=run, peer=machine.peer, part=part)
+        if spec.shared_data:
+            quadratic.read_data(machine.peer)
+        return quadratic
 
     def checkers(world: World) -> list[Checker]:
         return build(world, report, marks, healing_s_max) if checked else []

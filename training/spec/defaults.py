@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+from collections.abc import Sequence
 from typing import Literal
 
 import msgspec
@@ -79,8 +80,8 @@ def for_new_run(spec: RunSpec) -> RunSpec:
     return spec_from_fields(with_defaults(fields, switched_off), origin=f"called {spec.name}")
 
 
-def for_strangers(spec: RunSpec) -> RunSpec:
-    """Return ``spec`` with the rules for a run that anyone can join."""
+def for_strangers(spec: RunSpec, stewards: Sequence[str] = ()) -> RunSpec:
+    """Return ``spec`` with the rules for a run that anyone can join. Without ``stewards``, its members vote."""
     if isinstance(spec.optimizer, WhitenedSpec):
         # Whitened updates are nearly orthogonal, so their directions do not reveal a member that reverses its own.
         defaults = recipe_defaults(msgspec.to_builtins(replace(spec, optimizer=AdamWSpec())))
@@ -89,7 +90,8 @@ def for_strangers(spec: RunSpec) -> RunSpec:
     outer = spec.outer
     if isinstance(outer, NesterovSpec) and outer.wire in ("nf2", "nf2z") and outer.rate == 1.0:
         outer = replace(outer, rate=REPLICATED_NF2_RATE)
-    return replace(spec, outer=outer, merge=replace(spec.merge, robust=True, replicas=2, newcomers="earned"))
+    merge = replace(spec.merge, robust=True, replicas=2, newcomers="earned")
+    return replace(spec, outer=outer, merge=merge, stewards=tuple(dict.fromkeys(stewards)) or spec.stewards)
 
 
 def for_shared_data(spec: RunSpec) -> RunSpec:

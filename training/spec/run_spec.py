@@ -40,6 +40,7 @@ from gossamer.training.spec.recipe_rules import (
 )
 from gossamer.training.spec.recommended import Table, with_recipe
 from gossamer.training.spec.sections import (
+    STEWARDS_MAX,
     AdamWSpec,
     DataSpec,
     ExchangeSpec,
@@ -56,6 +57,7 @@ from gossamer.training.spec.sections import (
     PlainOuterSpec,
     ScheduleSpec,
     StdlibDataSpec,
+    StewardId,
     TextDataSpec,
     TrainSpec,
     WhitenedSpec,
@@ -120,6 +122,12 @@ class RunSpec(Section, frozen=True):
     from averages, which limits the harm a faulty or malicious member can do. Use `keep` if you trust all
     members and their data differ widely.
     """
+    stewards: Annotated[tuple[StewardId, ...], Meta(min_length=1, max_length=STEWARDS_MAX)] | UnsetType = (
+        UNSET
+    )
+    """The peer ids of those who alone may end the run, roll it back or block a member. `--public` names the
+    founder. Without this key, the members vote. It needs `merge.newcomers = "earned"` and the adaptive schedule.
+    """
     model: ModelSpec = GptSpec()
     """The model to train."""
     data: DataSpec = StdlibDataSpec()
@@ -175,6 +183,7 @@ class RunSpec(Section, frozen=True):
         if self.merge.newcomers == "earned" and self.merge.robust is not True:
             raise ValueError("merge.newcomers = earned needs merge.robust: set it to true")
         self._check_data()
+        self._check_stewards()
         if self.train.patience is not UNSET and self.schedule.phases and not self.schedule.phases[-1].merges:
             raise ValueError(
                 "train.patience ends the run with its final merge: set merges in the last phase, or remove it"
@@ -343,6 +352,7 @@ class RunSpec(Section, frozen=True):
             Feature("train.sampling in one-byte mode", 5, bool(one_byte and self.train.sampling)),
             Feature("model.lora.train_rows", 6, bool(lora and lora.train_rows)),
             Feature("data.measure_forgetting", 6, self.measures_forgetting),
+            Feature("stewards", 6, bool(self.stewards)),
         ]
 
     def _check_data(self) -> None:
@@ -362,6 +372,16 @@ class RunSpec(Section, frozen=True):
             raise ValueError(
                 "data.measure_forgetting needs a pretrained model, and no [one_byte] section: remove it"
             )
+
+    def _check_stewards(self) -> None:
+        if not self.stewards:
+            return
+        if self.merge.newcomers != "earned" or self.schedule.preset != "adaptive" or self.is_custom:
+            raise ValueError(
+                "stewards need merge.newcomers = earned, the adaptive schedule and the built-in trainer: remove them"
+            )
+        if len(set(self.stewards)) < len(self.stewards):
+            raise ValueError("stewards names a peer twice: remove one")
 
     def _check_optimizer(self) -> None:
         if isinstance(self.optimizer, WhitenedSpec) and self.lora is None:

@@ -33,6 +33,11 @@ Outliers = Literal["leave-out", "keep"]
 UpdateWire = Literal["fp32", "bf16", "int8", "e3m0", "nf2", "nf2z", "sign", "top64"]
 
 
+PEER_ID_PATTERN = "12D3KooW[1-9A-HJ-NP-Za-km-z]{44}"
+StewardId = Annotated[str, Meta(pattern=rf"^{PEER_ID_PATTERN}\Z")]
+STEWARDS_MAX = 16
+
+
 class _TextSpec(Section, frozen=True, kw_only=True, tag_field="source"):
     held_out_bytes: Annotated[int, Meta(ge=4096, le=HELD_OUT_BYTES_MAX)] = 256 << 10
     """The most held-out text that one evaluation reads, in bytes. More is slower, but less noisy."""

@@ -229,11 +229,11 @@ async def _expect_handover(
 
 
 async def finish(swarm: Swarm) -> None:
-    """All members ask to finish, and must end with one model."""
+    """All members, or the steward, ask to finish. They must end with one model."""
     await _run_until_mid_merge(swarm)
     seen = swarm.observe()
     nodes = list(map(node_of, swarm.machines))
-    for node in nodes:
+    for node in nodes[:1] if swarm.case.public else nodes:
         node.mode.request_finish(cancel=False)
     has_ended = await until(
         lambda: all(node.phase == "finished" for node in nodes), 4 * swarm.case.rotation_s

@@ -31,11 +31,12 @@ from gossamer.netsim.world.disk import SimDisk
 from gossamer.netsim.world.gathering import know_each_other, starting_together
 from gossamer.netsim.world.network import SimNetwork
 from gossamer.netsim.world.patching import replace_method
-from gossamer.netsim.world.world import SimMachine, World, current_machine_name
+from gossamer.netsim.world.world import SimMachine, World, current_machine_name, stub_signer
 from gossamer.node.costs import Costs
 from gossamer.node.weights.mode import WeightsNode
 from gossamer.p2p.transport import PeerId
 from gossamer.training.outer.state import merge_partitions
+from gossamer.training.spec.defaults import for_strangers
 from gossamer.training.spec.run_spec import run_id
 
 SAMPLE_S = 2.0
@@ -80,7 +81,8 @@ class Swarm:
         self.marks = (
             quadratic_marks(MARKS, case.spec, case.stand_in_values, scale) if case.has_marks else None
         )
-        self.world = World(network, nursery, spec=case.spec, seed=seed, learners=self._learner, scale=scale)
+        spec = for_strangers(case.spec, [stub_signer(seed, 0).peer]) if case.public else case.spec
+        self.world = World(network, nursery, spec=spec, seed=seed, learners=self._learner, scale=scale)
         self.machines = [self._add_machine() for _ in range(case.members)]
         self.founder = self.machines[0]
         self.last = self.machines[-1]
@@ -89,7 +91,7 @@ class Swarm:
         self.world.observers += self.checkers
 
     def _learner(self, machine: SimMachine) -> Quadratic:
-        spec = self.case.spec
+        spec = self.world.spec
         problem = replace(PROBLEM, dimension=self.case.stand_in_values, optimizer_bytes=MUON_BYTES)
         run, part = run_id(spec), (machine.number + 1, self.case.members)
         learner = (

@@ -38,13 +38,17 @@ from gossamer.gossip.merge.rules.record import (
     quorum,
     restored_height,
 )
+from gossamer.gossip.merge.rules.stewards import results_digest
 from gossamer.gossip.merge.timeouts import ABSENT_PERIODS
 from gossamer.gossip.messages import BlobRef
+from gossamer.gossip.stewards.messages import RollBack
 from gossamer.p2p.transport import PeerId
 
 OFFER_TIMEOUT_S = 1.5
 DROPPED_DIVISOR = 4
 """A record may drop fewer than one in this many voters' contributions, so that one straggler costs no attempt."""
+ROLLBACK_WAIT_S, ROLLBACK_BYTES_PER_S = 120.0, 1 << 18
+"""Merges wait for a steward's rollback for at most this time, plus that of sending the weights at this rate."""
 OBJECTIONS_MAX = 64
 """Limit on the records of one round whose proposers are remembered."""
 
@@ -59,8 +63,12 @@ class Guard:
     def decided(self, branch: Sequence[CommittedRecord]) -> None: ...
 
     def expelled(self, members: Collection[PeerId]) -> set[PeerId]:
-        """Return the ``members`` that a majority blocks."""
+        """Return the ``members`` that a majority or a steward blocks."""
         return set()
+
+    def awaits_rollback(self) -> bool:
+        """Return whether to leave the round to a member that can carry out a steward's rollback."""
+        return False
 
     def wanted_restore(self, round_: MergeRound) -> Restore | None:
         return None
@@ -107,6 +115,10 @@ class RobustGuard(Guard):
         self._ask = ask
         self._sitting_out = sitting_out
         self._objected = objected
+        self._compliance = context.compliance
+        self._rollback_wait_s = ROLLBACK_WAIT_S + sum(context.shape.weights) / ROLLBACK_BYTES_PER_S
+        self.kept_results: Callable[[int], Sequence[BlobRef]] = lambda height: ()
+        """Returns the results of the merge at a height, if the node keeps them."""
         self.votes = VoteCount(context)
         self.auditor = SumAuditor(context, ask=ask)
         self._proposers: dict[tuple[tuple[BlobRef, ...], tuple[str, ...]], set[PeerId]] = {}
@@ -123,7 +135,18 @@ class RobustGuard(Guard):
         nursery.start_soon(self.auditor.run)
 
     def expelled(self, members: Collection[PeerId]) -> set[PeerId]:
-        return set(filter(self._swarm.reputation.is_expelled, members))
+        blocked = self._compliance.stewardship.known.blocked - {self._swarm.local}
+        return {peer for peer in members if peer in blocked or self._swarm.reputation.is_expelled(peer)}
+
+    def awaits_rollback(self) -> bool:
+        stewardship, rollback = self._compliance.stewardship, self._compliance.pending_rollback
+        if rollback is None or self.holds(rollback) or not stewardship.is_rollback_supplied:
+            return False
+        assert stewardship.known.rollback is not None
+        return stewardship.age_s(stewardship.known.rollback.decision) < self._rollback_wait_s
+
+    def holds(self, rollback: RollBack) -> bool:
+        return results_digest(self.kept_results(rollback.height)) == rollback.results
 
     def on_invalid_request(self, peer: PeerId) -> None:
         self._objected(peer)
@@ -156,7 +179,11 @@ class RobustGuard(Guard):
             self.auditor.sample(branch[0].record)
 
     def wanted_restore(self, round_: MergeRound) -> Restore | None:
-        """Return the merge that a majority votes to return to or, if this node rejects the current one, its parent."""
+        """Return the merge that the run is to return to or, if this node rejects the current one, its parent."""
+        if (decided := self._compliance.pending_rollback) and self.holds(decided):
+            holders = round_.members.intersection(self._swarm.alive())
+            results = tuple(self.kept_results(decided.height))
+            return Restore(decided.height, results, tuple(sorted(holders)), decided.point)
         rollback = self.votes.decided_rollback()
         if rollback is None and self._rejects_merge_after == round_.parent:
             return Restore(round_.height - 1, round_.results, ())
@@ -169,6 +196,7 @@ class RobustGuard(Guard):
         record, proposer = request.record, PeerId(request.ballot.proposer)
         wanted, restores = self.wanted_restore(round_), restored_height(record)
         is_wanted = wanted is not None and (wanted.height, list(wanted.results)) == (restores, record.results)
+        is_wanted |= self._compliance.is_rollback(record)
         if proposer == self._swarm.local and record.ballot != request.ballot:
             # These members have told this node that they accepted the record, which is as good as proposing it.
             self._note_proposers(record, map(PeerId, request.holders))
@@ -176,8 +204,8 @@ class RobustGuard(Guard):
             self._object(record, proposer, "it lists a live member as absent")
         if restores and not is_wanted:
             self._object(record, proposer, f"this member does not want to return to merge {restores}")
-        if any(self._swarm.reputation.is_expelled(PeerId(entry.peer)) for entry in record.contributors):
-            self._object(record, proposer, "it includes a member that a majority blocks")
+        if self.expelled([PeerId(entry.peer) for entry in record.contributors]):
+            self._object(record, proposer, "it includes a member that is blocked")
         if has_sums(record):
             await self._check_dropped(round_, record, proposer)
         yield

@@ -21,6 +21,7 @@ from gossamer.common.errors import GossamerError
 from gossamer.gossip.membership.swarm import Swarm
 from gossamer.gossip.merge.history.branch_fetcher import AskForRecord, BranchFetcher
 from gossamer.gossip.merge.history.chain import MergeChain
+from gossamer.gossip.merge.history.compliance import Compliance
 from gossamer.gossip.merge.history.followers import Branch, Followers, Heads, followers_of
 from gossamer.gossip.merge.history.non_voters import NonVoters
 from gossamer.gossip.merge.history.rivals import Rivals
@@ -61,7 +62,9 @@ class MergeCatchUp:
         switch: Callable[[Branch, Collection[PeerId], bytes], Awaitable[None]],
         followers: Followers,
         standby: Callable[[], Collection[PeerId]],
+        compliance: Compliance,
     ) -> None:
+        self._compliance = compliance
         self._followers = followers
         self._standby = standby
         self._swarm = swarm
@@ -161,9 +164,11 @@ class MergeCatchUp:
         return self._non_voters.failed(peer, "branch", trio.current_time())
 
     def _replaces_own(self, branch: Branch) -> bool:
-        """Return whether ``branch`` has all of this node's work, or has refused it."""
+        """Return whether ``branch`` may be followed, and has all of this node's work or has refused it."""
         theirs = _head_of(branch[-1])
         rules = self._shape.rules
+        if self._compliance.refusal([each.record for each in branch]):
+            return False
         if refuses(branch, self._chain.head, rules):
             return True
         return supersedes(theirs, self._own, rules) and not self._rivals.is_settled(theirs)
@@ -224,6 +229,9 @@ class MergeCatchUp:
     def _is_trusted(self, peer: PeerId, branch: Branch, heads: Heads) -> bool:
         return (
             self._followers.vouch_for(peer, branch, heads)
+            or not set(followers_of(branch[-1:], heads)).isdisjoint(
+                self._compliance.stewardship.known.stewards
+            )
             or self._may_have_missed_merges(peer)
             or (self._shape.rules.decides_forks_by_heads and self._defers_to(peer, branch, heads))
         )
@@ -279,7 +287,11 @@ class MergeCatchUp:
             is_certain = any(each.record.combines for each in since_fork)
         # A side whose branch already contains this one has nothing to combine.
         decides &= bool(able) and not supersedes(theirs.head, self._own, rules)
-        self._rivals.note_rivals(followers, theirs.head, decides=decides, is_certain=is_certain)
+        is_undone = self._compliance.undoes_rollback(newest.record)
+        decides &= not (is_undone or self._compliance.disobedience([each.record for each in branch]))
+        self._rivals.note_rivals(
+            followers, theirs.head, decides=decides, is_certain=is_certain, is_undone=is_undone
+        )
 
     # --- other runs -------------------------------------------------------------------------------------------
 

@@ -30,6 +30,8 @@ class _Rival:
     """True if its side combines the branches."""
     is_certain: bool
     """False if its side may count the followers differently, and be waiting for this one."""
+    is_undone: bool
+    """True if a steward's rollback has undone its work."""
 
 
 class Rivals:
@@ -48,10 +50,13 @@ class Rivals:
         self.found = ChangeNotifier()
 
     def note_rivals(
-        self, peers: Collection[PeerId], head: BranchHead, *, decides: bool, is_certain: bool
+        self, peers: Collection[PeerId], head: BranchHead, *, decides: bool, is_certain: bool, is_undone: bool
     ) -> None:
-        self._rivals = self._current() | dict.fromkeys(peers, _Rival(head, decides, is_certain))
+        self._rivals = self._current() | dict.fromkeys(peers, _Rival(head, decides, is_certain, is_undone))
         self.found.notify()
+
+    def is_undone(self, head: BranchHead) -> bool:
+        return any(rival.is_undone for rival in self._rivals.values() if rival.head == head)
 
     def is_settled(self, head: BranchHead) -> bool:
         """Return whether this node's branch contains ``head``, or has refused it."""

@@ -14,6 +14,7 @@ from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Literal
 
+from msgspec import UNSET
 from msgspec.structs import replace
 
 from gossamer.gossip.merge.messages import (
@@ -72,6 +73,7 @@ from gossamer.gossip.merge.rules.record import (
 from gossamer.gossip.merge.rules.validation import check_record
 from gossamer.gossip.merge.timeouts import MergeTimeouts
 from gossamer.gossip.messages import BlobRef
+from gossamer.gossip.stewards.decisions import Decisions
 from gossamer.p2p.identity.keys import Signer
 from gossamer.p2p.transport import PeerId
 
@@ -151,7 +153,7 @@ class Proposal:
     """One proposer's attempt to decide a round, under one ballot.
 
     With ``restore``, it proposes the results of an earlier merge instead of an average, and with ``combined``, those
-    of two branches.
+    of two branches. A new record carries ``decisions``.
     """
 
     def __init__(
@@ -166,7 +168,9 @@ class Proposal:
         signer: Signer,
         restore: Restore | None = None,
         combined: Combined | None = None,
+        decisions: Decisions | None = None,
     ) -> None:
+        self._decisions = decisions or round_.decisions_under(shape.rules)
         self.round = round_
         self._restore = restore
         self._combined = combined
@@ -301,7 +305,7 @@ class Proposal:
             require(proposed <= accepted < self._ballot, "malformed", "a record accepted in the future")
             check_record(offer.accepted.record, self.round, self._shape, self._signer)
             self._promises.accepted[peer] = offer.accepted
-        if offer.contribution is not None and peer not in self._absent:
+        if offer.contribution is not None and peer not in self._decisions.blocked.union(self._absent):
             self._offers[peer] = offer.contribution
         self._promises.promised_by.add(peer)
         self._calls_answered[peer] += 1
@@ -332,7 +336,7 @@ class Proposal:
                 founders=self._alive,
                 absent=self._absent,
             )
-            return self._propose(record, holders=[])
+            return self._propose(replace(record, decisions=self._decisions.entries or UNSET), holders=[])
         offers = [self._offers[peer] for peer in sorted(self._offers)]
         if self._restore is None or not offers:
             return self._plan(offers)
@@ -342,9 +346,11 @@ class Proposal:
             offers,
             record.roster,
             restores=self._restore.height,
+            by_steward=self._restore.point is not None,
             rotation=self._shape.rules.agreed_rotation,
         )
-        return self._propose(replace(record, review=review), self._restore.holders[:HOLDERS_MAX])
+        point = self._point if self._restore.point is None else min(self._restore.point, self._point)
+        return self._propose(replace(record, review=review, point=point), self._restore.holders[:HOLDERS_MAX])
 
     # --- planning ---------------------------------------------------------------------------------------------
 
@@ -409,6 +415,7 @@ class Proposal:
             absent=list(self._absent),
             participants_total=participants_after(self.round, self._point, contributors, self._shape.rules),
             work=next_work(self.round, contributors, self._shape.rules),
+            decisions=self._decisions.entries or UNSET,
         )
         return replace(record, left_out=next_left_out(record, self.round, self._shape.rules))
 

@@ -46,6 +46,7 @@ class Attendance:
         self._rivals = context.rivals
         self._non_voters = context.non_voters
         self._local = context.swarm.local
+        self._stewardship = context.compliance.stewardship
         self._guard = guard
         self._started_s = math.inf
         self.absent_after_s = ABSENT_PERIODS * context.shape.rules.period_s
@@ -85,9 +86,12 @@ class Attendance:
 
     def is_established(self, peer: str) -> bool:
         """Return False for a newcomer that has yet to earn its vote, unless no voter is left to act in its place."""
-        if not self._shape.rules.earns_vote:
+        known = self._stewardship.known
+        if not self._shape.rules.earns_vote or peer in known.stewards:
             return True
-        voters, now_s = self._chain.current_round.members, trio.current_time()
+        if peer in known.blocked:
+            return False
+        voters, now_s = self._chain.current_round.members - known.blocked, trio.current_time()
         if peer in voters or self._local in voters:
             return peer in voters
         acting = voters - self._non_voters.seen_failing(self.absent_after_s)
@@ -125,7 +129,8 @@ class Attendance:
 
     def founders(self) -> set[PeerId]:
         """Return the members that could form a new electorate if no voter is left."""
-        return set(self._swarm.alive()) - self._rivals.members() - (self._non_voters.stuck - {self._local})
+        alive = set(self._swarm.alive()) - self._stewardship.known.blocked
+        return alive - self._rivals.members() - (self._non_voters.stuck - {self._local})
 
     def for_proposal(
         self, interrupted_voters: frozenset[PeerId]

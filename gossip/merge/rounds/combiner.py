@@ -50,6 +50,7 @@ class Combiner:
         self._chain = context.chain
         self._rivals = context.rivals
         self._rules = context.shape.rules
+        self._compliance = context.compliance
         self._host = host
         self._changed = changed
         self._offered: tuple[BranchHead, BranchVerdict] | None = None
@@ -111,13 +112,15 @@ class Combiner:
                 await trio.sleep(POLL_S)
             await trio.sleep(SETTLE_S)
             for branch, followers in self._rivals.to_combine():
-                if self._is_due(followers) and await self._offer(branch, followers):
+                if self._is_due(branch, followers) and await self._offer(branch, followers):
                     self._pause(followers)
                     break
 
-    def _is_due(self, followers: Sequence[PeerId]) -> bool:
+    def _is_due(self, branch: BranchHead, followers: Sequence[PeerId]) -> bool:
         if not self._rules.distrusts_branches:
             return True
+        if not self._compliance.allows(branch.point):
+            return False  # If its members are honest, the limit soon catches up with it.
         if self._swarm.local not in self._chain.current_round.members and self._partners():
             return False  # The voters decide.
         ends_s = [self._pauses.get(name, (0, 0.0))[1] for name in self._names_of(followers)]
@@ -192,7 +195,10 @@ class Combiner:
         """Reach a verdict on ``branch``, and store its weights if they are needed. Raises GossamerError or OSError."""
         async with self._examining:
             kept = self._verdicts.get(branch.record)
-            if kept is None and not self._host.believes(branch, self._rivals.members().intersection(holders)):
+            followers = self._rivals.members().intersection(holders)
+            if self._rivals.is_undone(branch) or (
+                kept is None and not self._host.believes(branch, followers)
+            ):
                 kept = "own"
             if kept != "own":
                 self._wanted = branch.record

@@ -100,6 +100,7 @@ class MergeMember:
         self._shape = context.shape
         self._limits = context.swarm.limits
         self._timeouts = context.timeouts
+        self._compliance = context.compliance
         self._guard = guard
         self._attendance = attendance
         self._held = held
@@ -181,6 +182,8 @@ class MergeMember:
 
     async def answer(self, peer: PeerId, request: GossipMessage) -> MergeReply:
         """Handle ``request`` and return the reply. Raises CallRefused."""
+        if peer in self._compliance.stewardship.known.blocked:  # It stays connected briefly to learn that.
+            raise CallRefused("banned", "a steward has blocked this member")
         try:
             match request:
                 case MergeCall():
@@ -337,6 +340,7 @@ class MergeMember:
         self._check_record(record, round_)
         # A re-proposed record was checked by its first acceptors, and its absent members may have returned.
         if record.ballot == request.ballot:
+            self._check_complies(record)
             self._check_absent(record.absent)
             self._check_founders(round_, record)
             self._check_abandoned(round_, record)
@@ -362,7 +366,7 @@ class MergeMember:
         round_, record = self._chain.current_round, committed.record
         if record.parent == round_.parent:
             self._check_record(record, round_)
-            if await self._step.commit(
+            if not self._compliance.refusal([record]) and await self._step.commit(
                 round_, committed, agrees=self._agrees_with_electorate(round_, record)
             ):
                 return
@@ -389,6 +393,7 @@ class MergeMember:
                 self._guard.on_forged_record(proposer, round_.height, refused)
             raise
         self._validated = round_, record
+        self._compliance.learn_from(record)
         self._step.note_plan(record.contributors)
 
     def _wrong_parent(self, peer: PeerId, parent: bytes) -> WrongParent:
@@ -409,6 +414,10 @@ class MergeMember:
         """Raise CallRefused if only the proposer is near ``point``. It could otherwise use up the schedule alone."""
         if point > round_.point and proposer != self._local and not self._merger.is_near(point, proposer):
             raise CallRefused("early", f"no other member is near merge point {point}")
+
+    def _check_complies(self, record: MergeRecord) -> None:
+        if why := self._compliance.refusal([record]):
+            raise CallRefused("objection", f"merge {record.height} is refused: {why}")
 
     def _check_keeping_up(self) -> None:
         """Raise CallRefused if this node would need the full results, and they would take too long."""

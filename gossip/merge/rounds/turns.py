@@ -35,6 +35,7 @@ from gossamer.gossip.merge.rounds.combiner import Combiner
 from gossamer.gossip.merge.rounds.member import MergeMember
 from gossamer.gossip.merge.rounds.outer_step import OuterStep
 from gossamer.gossip.merge.rules.record import MergeRound, input_bytes, may_begin_fork
+from gossamer.gossip.merge.rules.stewards import decisions_to_carry
 from gossamer.gossip.notifier import ChangeNotifier
 from gossamer.p2p.transport import PeerDown, PeerId
 
@@ -70,6 +71,7 @@ class ProposerTurns:
         self._departures = context.departures
         self._rivals = context.rivals
         self._timeouts = context.timeouts
+        self._compliance = context.compliance
         self._local = context.swarm.local
         self._rotation = rotation
         self._runner = runner
@@ -161,6 +163,8 @@ class ProposerTurns:
     def _may_propose(self) -> bool:
         if not (self._attendance.is_established(self._local) and self._standby.may_decide()):
             return False
+        if self._compliance.stewardship.is_blocked or self._guard.awaits_rollback():
+            return False
         if self._adopter.lacks_weights or self._would_hold_up_others():
             return False
         if self._combiner.is_ready and self._step.adopted != self._chain.head:
@@ -216,15 +220,17 @@ class ProposerTurns:
         round_ = self._chain.current_round
         restore = self._guard.wanted_restore(round_)
         combined = None if restore else await self._combiner.proposal(round_)
-        if round_.parent != self._chain.head:
+        stewardship = self._compliance.stewardship
+        if round_.parent != self._chain.head or stewardship.is_blocked:
             return
+        rolls_back = restore is not None and restore.point is not None
         self._rotation.reconsider(round_, lambda point: self._merger.is_near(point, self._local))
         ballot = self._rotation.next_ballot(self._member.promised)
         alive, absent = self._attendance.for_proposal(self._interrupted_voters)
         proposal = Proposal(
             round_=round_,
             ballot=ballot,
-            point=round_.point if combined else self._point_to_propose(round_, absent),
+            point=round_.point if combined or rolls_back else self._point_to_propose(round_, absent),
             liveness=Liveness(
                 alive,
                 absent,
@@ -238,6 +244,7 @@ class ProposerTurns:
             signer=self._swarm.signer,
             restore=restore,
             combined=combined,
+            decisions=decisions_to_carry(self._compliance.carried, stewardship.known, rolls_back=rolls_back),
         )
         self.attempts, self._absent, self._ballot = self.attempts + 1, absent, ballot
         outcome: RoundDecided | AttemptFailed | None = None

@@ -53,6 +53,8 @@ class MergeRules:
     """True if a rival branch may be forged, so that its weight is capped and its counts are checked."""
     adapts_momentum: bool = False
     """True if owners report the dispersion of their inputs."""
+    stewards: tuple[str, ...] = ()
+    """The stewards that the spec names. Without any, the members vote."""
     weighting: Weighting = field(default_factory=Weighting)
 
     def is_last_point(self, point: int) -> bool:
@@ -64,7 +66,7 @@ class MergeRules:
 
     @property
     def early_end_point(self) -> int:
-        """The point of a final merge for which the members have voted, although planned work was left."""
+        """The point of a final merge that the members or a steward have asked for, although planned work was left."""
         return self.points + 1 if self.ranks_by_work else self.points
 
     @property
@@ -133,7 +135,7 @@ class MergeShape:
         Shards rotate by height, not by point: late merges pass several points at once and could keep skipping
         the same shards.
         """
-        if height == 1 or point == before or point >= self.rules.points:
+        if height == 1 or point <= before or point >= self.rules.points:
             return tuple(range(self.partitions))
         return self.shard_at(height)
 

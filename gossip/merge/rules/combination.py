@@ -161,6 +161,7 @@ def check_combination(
         founders=[entry.peer for entry in record.roster],
         absent=record.absent,
     )
+    expected = replace(expected, decisions=record.decisions)  # They have rules of their own.
     require(record == expected, "malformed", "a combination that does not follow from its branches")
 
 

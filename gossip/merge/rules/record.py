@@ -47,6 +47,8 @@ from gossamer.gossip.merge.rules import work
 from gossamer.gossip.merge.rules.blob_sizes import MergeRules, MergeShape
 from gossamer.gossip.merge.rules.standings import admitted, next_standings
 from gossamer.gossip.messages import BlobRef
+from gossamer.gossip.stewards.decisions import Decisions
+from gossamer.gossip.stewards.messages import Decision
 from gossamer.p2p.identity.keys import Signer
 from gossamer.p2p.transport import PeerId
 
@@ -103,6 +105,7 @@ class MergeRound:
     rollback_height: int = 0
     work: tuple[MemberWork, ...] = ()
     left_out: tuple[str, ...] = ()
+    decisions: tuple[Decision, ...] = ()
 
     @classmethod
     def genesis(cls, run: bytes) -> MergeRound:
@@ -123,6 +126,7 @@ class MergeRound:
             record.review.rollback_height if record.review else 0,
             tuple(record.work or ()),
             tuple(record.left_out or ()),
+            record.decisions or (),
         )
 
     @cached_property
@@ -146,6 +150,9 @@ class MergeRound:
         """The whole roster."""
         return self.voters(absent=())
 
+    def decisions_under(self, rules: MergeRules) -> Decisions:
+        return Decisions(self.run, rules.stewards, self.decisions)
+
     def voters(self, absent: Collection[str]) -> frozenset[PeerId]:
         """Return the roster without ``absent``. If this is empty, the record has to name its own electorate."""
         return frozenset(PeerId(entry.peer) for entry in self.roster if entry.peer not in absent)
@@ -158,6 +165,8 @@ class Restore:
     height: int
     results: tuple[BlobRef, ...]
     holders: tuple[PeerId, ...]
+    point: int | None = None
+    """The merge point to return to, if this is a steward's rollback."""
 
 
 def electorate(record: MergeRecord, round_: MergeRound) -> frozenset[PeerId]:
@@ -216,12 +225,12 @@ def next_roster(
     are ``absent``, the ``founders`` (the live members) join it too, whether or not they contribute.
 
     Under robust ``rules``, a member must also be absent to leave the roster, so that a proposer cannot shrink the
-    electorate by ignoring members.
+    electorate by ignoring members. A steward need not earn its place.
     """
     last_height = {} if round_.voters(absent) else dict.fromkeys(founders, round_.height - 1)
     last_height |= {entry.peer: entry.last_height for entry in round_.roster}
     if rules and rules.earns_vote:
-        newcomers = set(contributors).difference(last_height)
+        newcomers = set(contributors).difference(last_height, round_.decisions_under(rules).stewards)
         entering = admitted(
             round_.standings,
             newcomers,
@@ -271,9 +280,11 @@ def next_review(
     verdicts: Sequence[Verdict] = (),
     signatures: Sequence[SumsSignature] = (),
     restores: int = 0,
+    by_steward: bool = False,
     rotation: int = 1,
 ) -> Review:
-    """Return the review of a record. Restoring the parent rejects this merge, and is not a rollback."""
+    """Return the review of a record. Restoring the parent only rejects this merge, unless a steward has decided it."""
+    is_rollback = by_steward or 0 < restores < round_.height - 1
     averaged, voters = () if restores else contributors, {entry.peer for entry in roster}
     return Review(
         verdicts=list(verdicts),
@@ -281,7 +292,7 @@ def next_review(
         standings=next_standings(
             round_.standings, averaged, verdicts, height=round_.height, roster=voters, rotation=rotation
         ),
-        rollback_height=round_.height if 0 < restores < round_.height - 1 else round_.rollback_height,
+        rollback_height=round_.height if is_rollback else round_.rollback_height,
         restores=restores,
     )
 

@@ -33,6 +33,8 @@ from gossamer.gossip.merge.rules.record import (
     restored_height,
     signed_sums,
 )
+from gossamer.gossip.merge.rules.stewards import check_decisions, check_signed
+from gossamer.gossip.stewards.decisions import Decisions
 from gossamer.p2p.identity.keys import Signer
 from gossamer.p2p.transport import PeerId
 
@@ -45,12 +47,17 @@ def check_record(record: MergeRecord, round_: MergeRound, shape: MergeShape, sig
     require(
         round_.members.issuperset(record.absent), "malformed", "an absent member that is not in the roster"
     )
+    by_steward = check_decisions(record, round_, shape.rules, signer)
     if record.combines:
         _check_results(record, shape)
         check_combination(record, record.combines, round_, shape)
         return
     require(record.height == round_.height, "malformed", "a record at the wrong height")
-    require(record.point >= round_.point, "malformed", "a record that goes back to an earlier merge point")
+    require(
+        by_steward or record.point >= round_.point,
+        "malformed",
+        "a record that goes back to an earlier merge point",
+    )
     moved = shape.partitions_to_merge(round_.point, record.point, height=round_.height)
     has_turn = record.moved == list(moved)
     require(has_turn, "malformed", "a record that merges the wrong partitions")
@@ -71,11 +78,17 @@ def check_record(record: MergeRecord, round_: MergeRound, shape: MergeShape, sig
     require(record.left_out == expected_left_out, "malformed", "a record that misstates who was left out")
     check_contributions(record.run, record.parent, record.contributors, record.moved, shape, signer)
     if record.review is not UNSET:
-        _check_review(record, record.review, round_, shape, signer)
+        _check_review(record, record.review, round_, shape, signer, by_steward=by_steward)
 
 
 def _check_review(
-    record: MergeRecord, review: Review, round_: MergeRound, shape: MergeShape, signer: Signer
+    record: MergeRecord,
+    review: Review,
+    round_: MergeRound,
+    shape: MergeShape,
+    signer: Signer,
+    *,
+    by_steward: bool,
 ) -> None:
     if review.restores:
         is_parent = review.restores == round_.height - 1
@@ -86,6 +99,7 @@ def _check_review(
             record.contributors,
             record.roster,
             restores=review.restores,
+            by_steward=by_steward,
             rotation=shape.rules.agreed_rotation,
         )
     else:
@@ -141,6 +155,7 @@ def check_without_parent(committed: CommittedRecord, run: bytes, shape: MergeSha
     require(record.height > 1, "malformed", "a first record that does not start at genesis")
     require(record.run == run, "wrong-run", "a record of another run")
     _check_results(record, shape)
+    check_signed(record, Decisions(run, shape.rules.stewards), signer)
     check_ascending([entry.peer for entry in record.roster], "roster")
     check_ascending([entry.peer for entry in record.work or ()], "the members of a branch")
     check_contributions(record.run, record.parent, record.contributors, record.moved, shape, signer)

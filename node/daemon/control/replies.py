@@ -20,6 +20,7 @@ from gossamer.node.daemon.control.invites import (
 )
 from gossamer.node.daemon.control.socket import MakeAdvert, MakeInvite
 from gossamer.node.peers.contact import Contact
+from gossamer.node.peers.stewards import status_of
 from gossamer.node.status import EMPTY_STATUS, NodeStatus, PeerStatus
 from gossamer.p2p.identity.invite import Invite
 from gossamer.p2p.identity.swarm_key import SwarmKey
@@ -50,6 +51,7 @@ def describe_contact(contact: Contact, name: str) -> NodeStatus:
         bytes_sent_today=contact.bytes_sent_today,
         bytes_received_today=contact.bytes_received_today,
         blocked={str(peer): reason for peer, reason in contact.reputation.block_list.items()},
+        stewards=status_of(contact.stewardship),
         refusals=contact.refusals(),
     )
 

@@ -100,6 +100,12 @@ class Block(Params, frozen=True):
     blocked: bool = True
 
 
+class AppointSteward(Params, frozen=True):
+    """``appoint`` -> {}: make a peer a steward of the run."""
+
+    peer: Annotated[str, Meta(max_length=64)]
+
+
 class Rollback(Params, frozen=True):
     """``rollback`` -> {}: vote to return to the kept merge at ``height``; without one, withdraw the vote."""
 
@@ -208,6 +214,7 @@ METHODS: Mapping[str, type[Params]] = {
     "resume": Resume,
     "merge_now": MergeNow,
     "block": Block,
+    "appoint": AppointSteward,
     "rollback": Rollback,
     "finish": Finish,
     "foretell_merge": PreviewMerge,

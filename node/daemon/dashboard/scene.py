@@ -108,6 +108,8 @@ class Scene(msgspec.Struct, frozen=True, kw_only=True):
     progress: str = ""
     remaining: str = ""
     stop_reason: str = ""
+    stewards: Sequence[str] = ()
+    """Who they are, and what they have decided."""
     waiting: str = ""
     """The ready members and the next command, while training is on hold for more members."""
     actions: Sequence[str] = ()
@@ -159,6 +161,7 @@ def scene_of(nodes: Sequence[MonitoredNode]) -> Scene:
         held_out=next((status.curve for status in swarm if status.curve is not None), None),
         remaining="" if slowest is None else remaining_text(slowest),
         stop_reason=first.stop_reason,
+        stewards=[f"stewards: {first.steward_labels}", *first.steward_decisions] if first.stewards else (),
         run=first.run_name,
         doing=_doing(first),
         actions=nodes[0].actions,

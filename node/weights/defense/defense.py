@@ -10,12 +10,13 @@ from msgspec.structs import replace
 
 from gossamer.gossip.membership.messages import Heartbeat, Votes
 from gossamer.gossip.merge.defense.guard import RobustGuard
-from gossamer.gossip.merge.defense.votes import VoteCount
 from gossamer.gossip.merge.merger import Merger
 from gossamer.gossip.merge.messages import MergeRecord, Standing
 from gossamer.gossip.merge.rules.standings import ACCEPTED_TO_VOTE, no_standing
+from gossamer.gossip.stewards.decisions import Decisions
 from gossamer.node.mode import Mode
 from gossamer.node.node import Node
+from gossamer.node.peers.stewards import report_changes
 from gossamer.node.status import MemberStanding, NodeStatus, cannot_roll_back
 from gossamer.node.weights.defense.rollback import Rollbacks
 from gossamer.node.weights.merging.backstop import Backstop
@@ -51,17 +52,19 @@ class Defense:
 
 def build_defense(node: Node[Mode], merger: Merger, backstop: Backstop) -> Defense:
     guard = merger.guard
-    return RobustDefense(node, merger, guard.votes, backstop) if isinstance(guard, RobustGuard) else Defense()
+    return RobustDefense(node, merger, guard, backstop) if isinstance(guard, RobustGuard) else Defense()
 
 
 class RobustDefense(Defense):
-    def __init__(self, node: Node[Mode], merger: Merger, votes: VoteCount, backstop: Backstop) -> None:
+    def __init__(self, node: Node[Mode], merger: Merger, guard: RobustGuard, backstop: Backstop) -> None:
         self._backstop = backstop
         self._node = node
         self._local = node.contact.local
         self._merger = merger
-        self.votes = votes
-        self.rollbacks = Rollbacks(node, merger, votes)
+        self.votes = guard.votes
+        self.rollbacks = Rollbacks(node, merger, guard.votes)
+        guard.kept_results = self.rollbacks.results_at
+        node.contact.stewardship.on_change = self._follow_stewards
         self._own: Standing | None = None
         self._rejected_in_a_row = 0
         node.block_list.apply = self._publish_blocks
@@ -89,6 +92,11 @@ class RobustDefense(Defense):
     def _publish_blocks(self) -> None:
         self.votes.recount()
         self._node.publish_heartbeat()
+
+    def _follow_stewards(self, before: Decisions) -> None:
+        report_changes(self._node.contact.stewardship, before)
+        self.votes.recount()
+        self._node.changed.notify()
 
     def merged(self, record: MergeRecord) -> None:
         before, self._own = self._own, self._standings().get(self._local)
@@ -120,8 +128,11 @@ class RobustDefense(Defense):
 
     def annotate(self, status: NodeStatus) -> NodeStatus:
         describe = partial(self._describe, standings=self._standings(), voters=self.votes.voters())
+        rollback = self._merger.compliance.pending_rollback
         return replace(
             status,
+            stewards=status.stewards
+            and replace(status.stewards, rollback_to=rollback.height if rollback else None),
             peers=[replace(peer, in_merges=describe(PeerId(peer.peer))) for peer in status.peers],
             in_merges=describe(self._local),
             rollback=self.rollbacks.status(),
@@ -132,6 +143,8 @@ class RobustDefense(Defense):
     ) -> MemberStanding:
         standing = standings.get(peer) or no_standing(peer)
         blocks, blocks_needed = self.votes.blocks(peer, voters)
+        if self._node.spec.stewards and not self.votes.has_evidence(peer):
+            blocks = 0
         must_earn = self._node.spec.merge.newcomers == "earned" and peer not in voters
         return MemberStanding(
             agreement=standing.agreement / 1000,

@@ -1,7 +1,7 @@
 """Keeps a few earlier merges on disk, and casts this node's vote to return to one of them (``merge.robust``).
 
 All members keep the same heights, so that a majority can vote for the same merge. The list of kept merges and the vote
-are stored together, and survive a restart.
+are stored together, and survive a restart. In a run with stewards, a decision takes the place of the votes.
 """
 
 from __future__ import annotations
@@ -20,11 +20,14 @@ from gossamer.gossip.membership.messages import RESULTS_VOTED_MAX, RollbackVote
 from gossamer.gossip.merge.defense.votes import VoteCount
 from gossamer.gossip.merge.merger import Merger
 from gossamer.gossip.merge.messages import MergeRecord
+from gossamer.gossip.merge.rules.stewards import results_digest
 from gossamer.gossip.messages import BlobRef
+from gossamer.gossip.stewards.messages import CancelRollBack, RollBack
 from gossamer.gossip.stored_file import HASHED_JSON, StoredFile
 from gossamer.node.home.folder import runtime_fix_for
 from gossamer.node.mode import Mode
 from gossamer.node.node import Node
+from gossamer.node.peers.stewards import check_steward
 from gossamer.node.status import KeptMerge, RollbackStatus
 
 KEPT_MAX, KEPT_BYTES_MAX = 6, 4 << 30
@@ -45,6 +48,7 @@ def is_kept_height(height: int, size: int) -> bool:
 class _Kept(msgspec.Struct, frozen=True):
     merge: RollbackVote
     step: int
+    point: int = 0
 
 
 class _Stored(msgspec.Struct, frozen=True):
@@ -58,10 +62,11 @@ class Rollbacks:
         self._store = node.store
         self._merger = merger
         self._votes = votes
+        self._stewardship = node.contact.stewardship
         self._file = StoredFile("merges/kept.json", _Stored, HASHED_JSON)
         self._kept: list[_Kept] = []
         self._lock = trio.Lock()
-        self._offered_in, self._offered = trio.open_memory_channel[RollbackVote](0)
+        self._offered_in, self._offered = trio.open_memory_channel[_Kept](0)
 
     async def restore(self) -> None:
         with contextlib.suppress(OSError):  # Without the list, the blobs are evicted in time.
@@ -73,9 +78,29 @@ class Rollbacks:
 
     async def run(self) -> None:
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(self._follow_votes)
-            async for merge in self._offered:
-                await self._keep(merge)
+            nursery.start_soon(
+                self._follow_stewards if self._stewardship.has_stewards else self._follow_votes
+            )
+            async for kept in self._offered:
+                await self._keep(kept)
+
+    def results_at(self, height: int) -> Sequence[BlobRef]:
+        return next((kept.merge.results for kept in self._kept if kept.merge.height == height), ())
+
+    async def _follow_stewards(self) -> None:
+        """Request a merge for a rollback whose weights are here. Its steward withdraws one that it cannot supply."""
+        while True:
+            rollback, decided = self._merger.compliance.pending_rollback, self._stewardship.known.rollback
+            if rollback and results_digest(self.results_at(rollback.height)) == rollback.results:
+                if not self._merger.in_progress:
+                    self._merger.merge_now()
+            elif rollback and decided and decided.decision.steward == self._node.contact.local:
+                log.warning(
+                    f"the rollback is withdrawn, because this node no longer keeps merge {rollback.height}"
+                )
+                self._decide(None)
+            with trio.move_on_after(POLL_S if rollback else math.inf):
+                await self._node.changed.wait()
 
     async def _follow_votes(self) -> None:
         """Request a merge once a majority votes for a rollback, and withdraw this node's vote after it."""
@@ -93,19 +118,21 @@ class Rollbacks:
         """Start writing an adopted merge if its height is due, unless the disk is still busy with an earlier one."""
         size = sum(ref.size for ref in record.results)
         rotations, rest = divmod(record.height, self._node.spec.model_shards)
-        is_due = not rest and is_kept_height(rotations, size) and len(record.results) <= RESULTS_VOTED_MAX
+        can_be_named = self._stewardship.has_stewards or len(record.results) <= RESULTS_VOTED_MAX
+        is_due = not rest and is_kept_height(rotations, size) and can_be_named
         if is_due and self._offered.statistics().tasks_waiting_receive and self._capacity(record.results):
             merge = RollbackVote(height=record.height, results=tuple(record.results), after=0)
             self._pin(merge)
-            self._offered_in.send_nowait(merge)
+            self._offered_in.send_nowait(_Kept(merge, self._node.step, record.point))
 
     def _capacity(self, results: Sequence[BlobRef]) -> int:
         size = sum(ref.size for ref in results)
         budget = min(max(KEPT_BYTES_MAX, size), self._store.statistics().quota_bytes // 4)
         return min(KEPT_MAX, budget // size)
 
-    async def _keep(self, merge: RollbackVote) -> None:
-        """Write ``merge``, and give up the oldest ones. It is skipped if the disk has no room."""
+    async def _keep(self, new: _Kept) -> None:
+        """Write a merge, and give up the oldest ones. It is skipped if the disk has no room."""
+        merge = new.merge
         async with self._lock:
             # A merge at this height or above is from an abandoned branch.
             earlier = [kept for kept in self._kept if kept.merge.height < merge.height]
@@ -115,8 +142,8 @@ class Rollbacks:
                 log.debug("merge not kept", height=merge.height, reason=str(error))
                 await self._release([merge])
             else:
-                newest = [*earlier, _Kept(merge, self._node.step)][-self._capacity(merge.results) :]
-                wanted = [kept for kept in earlier if kept not in newest and self._is_voted_for(kept)]
+                newest = [*earlier, new][-self._capacity(merge.results) :]
+                wanted = [kept for kept in earlier if kept not in newest and self._is_wanted(kept)]
                 await self._replace([*wanted[:1], *newest])
 
     async def free_space(self) -> bool:
@@ -128,6 +155,9 @@ class Rollbacks:
 
     async def vote(self, height: int | None) -> None:
         """Vote to return to the merge at ``height``, or withdraw the vote. Raises GossamerError."""
+        if self._stewardship.has_stewards:
+            check_steward(self._stewardship, "roll it back")
+            return self._decide(height)
         async with self._lock:
             vote = None if height is None else self._vote_for(height)
             try:
@@ -140,7 +170,19 @@ class Rollbacks:
         self._node.publish_heartbeat()
         self._node.changed.notify()
 
+    def _decide(self, height: int | None) -> None:
+        if height is not None:
+            kept = self._find(height)
+            digest = results_digest(kept.merge.results)
+            self._stewardship.decide(RollBack(height=height, point=kept.point, results=digest))
+        elif self._merger.compliance.pending_rollback and (rollback := self._stewardship.known.rollback):
+            self._stewardship.decide(CancelRollBack(number=rollback.decision.number))
+
     def _vote_for(self, height: int) -> RollbackVote:
+        after = self._merger.chain.current_round.rollback_height
+        return msgspec.structs.replace(self._find(height).merge, after=after)
+
+    def _find(self, height: int) -> _Kept:
         kept = next((kept for kept in self._kept if kept.merge.height == height), None)
         if kept is None:
             heights = ", ".join(str(kept.merge.height) for kept in self._kept)
@@ -149,7 +191,7 @@ class Rollbacks:
                 why=f"it keeps the merges {heights}" if heights else "it has kept no merge so far",
                 fix="list the kept merges: gossamer merge rollback",
             )
-        return msgspec.structs.replace(kept.merge, after=self._merger.chain.current_round.rollback_height)
+        return kept
 
     def status(self) -> RollbackStatus:
         votes = {restore.height: list(restore.holders) for restore in self._votes.rollbacks()}
@@ -159,12 +201,14 @@ class Rollbacks:
                 KeptMerge(height=height, step=steps.get(height), voters=[*votes.get(height, [])])
                 for height in sorted({*steps, *votes})
             ],
-            votes_needed=self._votes.rollback_quorum(),
+            votes_needed=1 if self._stewardship.has_stewards else self._votes.rollback_quorum(),
             last_height=self._merger.chain.current_round.rollback_height,
         )
 
-    def _is_voted_for(self, kept: _Kept) -> bool:
-        """Return whether any member votes for ``kept``, so that the others have time to join in."""
+    def _is_wanted(self, kept: _Kept) -> bool:
+        """Return whether a steward or any voter wants ``kept``, so that the others have time to join in."""
+        if rollback := self._merger.compliance.pending_rollback:
+            return rollback.height == kept.merge.height
         return any(restore.results == kept.merge.results for restore in self._votes.rollbacks())
 
     async def _replace(self, kept: list[_Kept]) -> None:

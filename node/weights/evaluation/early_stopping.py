@@ -3,6 +3,8 @@
 Each member judges its own curve and votes in its heartbeat. A member that counts a majority requests the final
 merge, and accepts it from another proposer. Training continues until that merge, so a vote that is withdrawn costs
 nothing. The majority includes the roster of the last merge, so a member that is cut off is never one by itself.
+
+In a run with stewards, only their requests and their curves count.
 """
 
 from __future__ import annotations
@@ -18,11 +20,12 @@ from gossamer.common.formatting import pluralize
 from gossamer.gossip.merge.merger import Merger
 from gossamer.gossip.merge.rules.blob_sizes import MergeRules
 from gossamer.gossip.merge.rules.record import quorum
+from gossamer.gossip.stewards.messages import EndRun
 from gossamer.node.curve.recorder import CurveRecorder
 from gossamer.node.mode import Mode
 from gossamer.node.node import Node
 from gossamer.node.peers.heartbeat_fields import Signals
-from gossamer.node.progress.finish_requests import FINISH_REASON, FinishRequests, already_finished
+from gossamer.node.progress.finish_requests import DecidedEnd, EndRequests, FinishRequests, already_finished
 from gossamer.node.status import FinishVotes
 from gossamer.node.weights.pacing.pauses import paused_members
 from gossamer.node.weights.pacing.schedule import Finished, NodeSchedule
@@ -46,7 +49,10 @@ class EarlyStopping:
         self._wants_stop = False
         self._has_majority = False
         self._is_requested = False
-        self.requests = FinishRequests(node)
+        self._stewardship = node.contact.stewardship
+        self.requests: EndRequests = (
+            DecidedEnd(self._stewardship, rules.points) if node.spec.stewards else FinishRequests(node)
+        )
         self._takes_requests = (
             node.spec.rules.finishes_on_request
             and not node.spec.is_custom
@@ -56,11 +62,12 @@ class EarlyStopping:
     @property
     def reason(self) -> str:
         if self._is_requested or self._recorder.curve.stopped_on_request:
-            return FINISH_REASON
+            return self.requests.reason
         if self._patience is UNSET or not (self._has_majority or self._recorder.curve.stopped_early):
             return ""
+        judges = "a steward's machine" if self._stewardship.has_stewards else "a majority of members"
         return (
-            "on a majority of members, the held-out loss has risen and has not improved for"
+            f"on {judges}, the held-out loss has risen and has not improved for"
             f" {pluralize(self._patience, 'step')} (train.patience)"
         )
 
@@ -93,6 +100,11 @@ class EarlyStopping:
         """Count the votes, and return whether enough members want to stop."""
         if self._takes_requests:
             self._is_requested = self._agreed_s(merger) == 0
+        if self._stewardship.has_stewards:
+            end, is_due = self._stewardship.known.end, self._is_requested
+            self._has_majority = is_due and end is not None and end.choice.by_patience
+            self._is_requested = is_due and not self._has_majority
+            return is_due
         if self._patience is not UNSET:
             paused = paused_members(self._node)  # They measure no losses, so they abstain.
             votes = {peer: vote for peer, vote in self._votes(merger).items() if peer not in paused}
@@ -145,6 +157,10 @@ class EarlyStopping:
         wants_stop = curve.is_rising and curve.steps_since_lowest >= patience
         if wants_stop != self._wants_stop and not curve.is_complete:
             self._wants_stop = wants_stop
+            if self._stewardship.has_stewards:
+                if wants_stop and self._stewardship.is_steward:
+                    self._stewardship.decide(EndRun(in_ms=0, by_patience=True))
+                return
             log.info(
                 "voted to stop the run early" if wants_stop else "withdrew the vote to stop the run early"
             )

@@ -21,6 +21,8 @@ from msgspec.structs import replace
 
 from gossamer.gossip.membership.messages import MERGE_INTERVAL_S_MAX, Heartbeat, MergePace
 from gossamer.gossip.membership.states import BEHIND
+from gossamer.gossip.merge.history.chain import MergeChain
+from gossamer.gossip.merge.history.compliance import CLOCK_SLACK_S
 from gossamer.gossip.merge.merger import Merger
 from gossamer.gossip.merge.rules.blob_sizes import MergeShape, Precision
 from gossamer.node.mode import Mode
@@ -53,6 +55,7 @@ from gossamer.node.weights.pacing.pauses import (
 from gossamer.node.weights.pacing.reported_epochs import ReportedEpochs
 from gossamer.node.weights.pacing.schedule import Finished, MemberProgress, NodeSchedule
 from gossamer.node.weights.pacing.shares import SharePace
+from gossamer.node.weights.pacing.speed_limit import SpeedLimit
 from gossamer.node.weights.pacing.stored_shares import StoredShares
 from gossamer.p2p.transport import PeerId
 
@@ -89,6 +92,8 @@ class AdaptivePace:
         self._absent = StoredShares(node.spec, node.runtime)
         self.shares = SharePace(node.spec, self._absent.shares)
         self._disk = DiskPace(node.spec, shape, node.write_budget)
+        self.speed_limit = SpeedLimit(node.spec, node.contact.stewardship, schedule)
+        self._chain: MergeChain | None = None
         self._delay_warnings = DelayWarnings(self._name_of)
         self.epoch_limit: EpochLimit | ReportedEpochs | None = None
         self._paced_s = -math.inf
@@ -132,12 +137,14 @@ class AdaptivePace:
         is_counted = self._contact.members.is_established(local) or are_all_voters_idle(self._node)
         newcomer = None if is_counted else local
         swarm = SwarmPace.of(members, every_steps=self._every_steps, newcomer=newcomer, limit=limit)
-        if not 0 < swarm.progress.steps_per_s < self.imposed_steps_per_s:
-            return swarm
-        # Merge points now pass faster than members take steps, but merges must not.
-        interval_s = max(swarm.interval_s, swarm.steps_s)
-        progress = swarm.progress._replace(steps_per_s=self.imposed_steps_per_s)
-        return dataclasses.replace(swarm, progress=progress, interval_s=interval_s)
+        progress, interval_s = swarm.progress, swarm.interval_s
+        if 0 < progress.steps_per_s < self.imposed_steps_per_s:
+            # Merge points now pass faster than members take steps, but merges must not.
+            interval_s = max(interval_s, swarm.steps_s)
+            progress = progress._replace(steps_per_s=self.imposed_steps_per_s)
+        return dataclasses.replace(
+            swarm, progress=self.speed_limit.applied_to(progress), interval_s=interval_s
+        )
 
     @property
     def imposed_steps_per_s(self) -> float:
@@ -158,13 +165,24 @@ class AdaptivePace:
         total = self._schedule.steps_total
         members = {}
         for peer, beat, age_s in counted_heartbeats(self._node):
-            if beat.pace is not UNSET:
+            if beat.pace is not UNSET and beat.head_height >= self._rewound_height():
                 speed = beat.steps_per_s and max(beat.steps_per_s, self.imposed_steps_per_s)
                 step = beat.step + beat.pace.steps_skipped + speed * age_s
                 members[peer] = MemberPace(
                     MemberProgress(step, total, beat.steps_per_s), beat.pace.interval_s, self._step_parts
                 )
         return members
+
+    def _rewound_height(self) -> int:
+        """Return the height of the last rollback that took the schedule back. Earlier progress is void."""
+        return self._chain.current_round.rollback_height if self._chain and self._node.spec.stewards else 0
+
+    def _steps_skipped(self) -> int:
+        """Report none from a rollback's commit until this node has followed it, or the others would skip ahead."""
+        is_void = (
+            self._chain and self._rewound_height() and self._chain.current_round.point < self._last_point
+        )
+        return 0 if is_void else self._skipped
 
     def _name_of(self, peer: PeerId) -> str:
         return "this node" if peer == self._contact.local else f"member {peer[-8:]}"
@@ -246,7 +264,7 @@ class AdaptivePace:
         return allowance._replace(bytes=max(0.0, allowance.bytes - closing.payload))
 
     def heartbeat(self, beat: Heartbeat) -> Heartbeat:
-        pace = MergePace(interval_s=self._own_interval().seconds, steps_skipped=self._skipped)
+        pace = MergePace(interval_s=self._own_interval().seconds, steps_skipped=self._steps_skipped())
         if self._shape.rules.has_seeders and (uplink := self._uplink()):
             pace = replace(pace, uplink_bytes_per_s=math.ceil(uplink))
         return replace(beat, pace=pace)
@@ -270,10 +288,11 @@ class AdaptivePace:
     # --- requesting merges ------------------------------------------------------------------------------------
 
     async def run(self, merger: Merger, merges: AdoptedMerges) -> None:
+        self._chain = merger.chain
         self._restore_skipped(merges.tokens_since_head())
         await self._absent.restore()
         while True:
-            if self._schedule.points_passed < self._last_point:  # A finished run has been reopened.
+            if self._schedule.points_passed < self._last_point:  # The run was reopened or rolled back.
                 self.shares = SharePace(self._node.spec, self._absent.shares)
                 self.epoch_limit, self._skipped, self._last_point = None, 0, 0
             await self._absent.save()
@@ -286,6 +305,7 @@ class AdaptivePace:
             self._slow_count = sum(map(self._contact.members.is_established, swarm.slow))
             if (last := merges.last) is not None and last.contributed and len(last.contributors) > 1:
                 self._merge_s = last.duration_s
+            self._limit_speed(swarm, merger, is_new=last is not None and last.height != self._adopted_height)
             if last is not None and last.height != self._adopted_height:
                 self._disk.merged(trio.current_time() - self._adopted_s)
                 self._adopted_height, self._adopted_s = last.height, trio.current_time()
@@ -296,6 +316,20 @@ class AdaptivePace:
                 merger.due(self._point_at(step), this_round_only=True)
             with trio.move_on_after(_poll_s(wait_s, swarm.interval_s)):
                 await self._node.changed.wait()
+
+    def _limit_speed(self, swarm: SwarmPace, merger: Merger, *, is_new: bool) -> None:
+        """A steward knows how far the run is if it has just founded it, or has just merged with other members."""
+        head = merger.head_record
+        if head is None:
+            is_current = not self._node.options.has_joined
+        else:
+            peers = {each.peer for each in head.record.contributors}
+            is_shared = is_new and self._contact.local in peers and len(peers) > 1
+            is_current = is_shared and not (head.record.absent or merger.rivals.members() or merger.is_behind)
+        self.speed_limit.note_progress(swarm.progress.step)
+        self.speed_limit.renew(
+            self._node.steps_per_s, from_point=self._near_point(swarm) if is_current else None
+        )
 
     def _restore_skipped(self, tokens_since_head: int) -> None:
         """After a restart, a node that had skipped steps must not take those since the last merge a second time."""
@@ -321,7 +355,8 @@ class AdaptivePace:
         step = max(step, self._count_epochs(merger, self._slack_steps(swarm)))
         deadline = self._schedule.deadline
         deadline.update(max(step, swarm.progress.step - self._slack_steps(swarm)), trio.current_time())
-        self._skipped = max(self._skipped, int(max(step, deadline.step) - self._trainer.step))
+        step = min(max(step, deadline.step), self.speed_limit.step_max())
+        self._skipped = max(self._skipped, int(step - self._trainer.step))
 
     def _count_epochs(self, merger: Merger, slack_steps: float) -> float:
         """Return the step that a limit on the epochs of shared data imposes, or 0."""
@@ -342,6 +377,7 @@ class AdaptivePace:
                 steps_per_token=self._steps_per_token(),
                 now_s=trio.current_time(),
             )
+            self.epoch_limit.hold_at(self.speed_limit.step_max())
         elif self.epoch_limit:
             proven = merger.proven_newcomers
             self.epoch_limit.update(
@@ -389,10 +425,11 @@ class AdaptivePace:
         return until_s - trio.current_time() if waits else 0.0
 
     def is_near(self, point: int, proposer: PeerId) -> bool:
-        swarm = self.swarm()
-        return point <= self._point_at(
-            swarm.progress.step + self._slack_steps(swarm) + self.shares.leeway_steps
-        )
+        return point <= self._near_point(self.swarm())
+
+    def _near_point(self, swarm: SwarmPace) -> int:
+        step = swarm.progress.step + self._slack_steps(swarm) + self.shares.leeway_steps
+        return self._point_at(min(step, self.speed_limit.step_max(CLOCK_SLACK_S / 2)))
 
     def _slack_steps(self, swarm: SwarmPace) -> float:
         return max(SLACK_S * swarm.progress.steps_per_s, SLACK_POINTS * self._step_at(1))

@@ -54,6 +54,7 @@ class EpochLimit:
         self._first_step = 0.0
         """The part of the schedule that is known from merge points, because this node has not seen its records."""
         self._tokens = 0.0
+        self._counted_step = 0.0
         self._credits: deque[Mapping[str, float]] = deque(maxlen=RECENT_MERGES)
         self._gains: deque[Gain] = deque(maxlen=RECENT_MERGES)
         self._voters_tokens: dict[str, float] = {}
@@ -80,8 +81,15 @@ class EpochLimit:
         if speed * elapsed_s > OVERDUE_FACTOR * usual:
             speed = OVERDUE_FACTOR * usual / elapsed_s
         expected = min(usual, speed * elapsed_s)
+        self._counted_step = self._first_step + scale * self._tokens
         self.step = min(self._total, self._first_step + scale * (self._tokens + expected))
         self.steps_per_s = scale * speed
+
+    def hold_at(self, step_max: float) -> None:
+        """Forget the work beyond ``step_max``, or false counts would go on driving the schedule after a block."""
+        if self._counted_step > step_max:
+            self._first_step, self._tokens = step_max, 0.0
+        self.step = min(self.step, step_max)
 
     def _advance_to(self, round_: MergeRound, now_s: float) -> None:
         self._counted = round_

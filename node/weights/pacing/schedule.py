@@ -56,7 +56,9 @@ class NodeSchedule:
         fragments: int,
         merge_points: Sequence[float],
         exchanging: bool,
+        follows_rollbacks: bool = False,
     ) -> None:
+        self._follows_rollbacks = follows_rollbacks
         self.steps_total = steps_total
         self.merge_points = merge_points
         self.exchanging = exchanging
@@ -111,9 +113,10 @@ class NodeSchedule:
         self._exchange_in_flight = False
 
     def merge_committed(self, points_passed: int) -> None:
-        """Advance to the point of an adopted merge. The schedule goes back only if that reopens a finished run."""
+        """Advance to the point of an adopted merge. It goes back only to reopen a run, or if it follows rollbacks."""
         points_passed = min(points_passed, len(self.merge_points))
-        if self.is_final(self.points_passed) and not self.is_final(points_passed):
+        reopens = self.is_final(self.points_passed) and not self.is_final(points_passed)
+        if reopens or (self._follows_rollbacks and points_passed < self.points_passed):
             self.points_passed = points_passed
             self.deadline.restart()
         elif points_passed > self.points_passed:

@@ -58,7 +58,7 @@ def write_spec(file: Path) -> None:
     spec = to_share.pinned_in(
         parse_run_spec(text + 'data.source = "jsonl"\n'), location, inspect_location(location)
     )
-    write_run(file, with_shared_data(spec, structs.replace(spec.shared_data, epochs=1.0)), public=False)
+    write_run(file, with_shared_data(spec, structs.replace(spec.shared_data, epochs=1.0)))
 
 
 def add_outages(hub) -> None:

@@ -19,6 +19,7 @@ from gossamer.training.spec.models import HuggingFaceSpec, LoraSpec
 from gossamer.training.spec.recipe_rules import LATEST
 from gossamer.training.spec.run_spec import (
     RunSpec,
+    SpecError,
     canonical_bytes,
     parse_run_spec,
     run_id,
@@ -102,3 +103,16 @@ def test_public_run_makes_up_for_what_nf2_removes_from_a_sum() -> None:
     )
     applied = outer.rate * codec.decode(codec.encode(values), len(values))
     assert float(applied @ values / (values @ values)) == pytest.approx(1.0, abs=0.01)
+
+
+@pytest.mark.parametrize(
+    ("keys", "problem"),
+    [
+        ('recipe = 5\nmerge.newcomers = "earned"', "stewards needs recipe = 6"),
+        ("recipe = 6", "stewards need merge.newcomers"),
+        ('recipe = 6\nmerge.newcomers = "earned"\nschedule.preset = "every"', "the adaptive schedule"),
+    ],
+)
+def test_stewards_need_the_rules_of_a_public_run(keys, problem):
+    with pytest.raises(SpecError, match=problem):
+        parse_run_spec(f'name = "ours"\nstewards = ["12D3KooW{"A" * 44}"]\n{keys}')

@@ -25,7 +25,7 @@ export function showHead(scene) {
   find("#run").textContent = scene.run || "Gossamer";
   find("#phase").textContent = scene.doing ? `${scene.phase}: ${scene.doing}` : scene.phase;
   const facts = [scene.phase !== "finished" && scene.progress, scene.remaining, scene.stop_reason, scene.model, scene.private && "private"];
-  facts.push(scene.is_stored ? "the node is stopped" : `up ${duration(scene.uptime_s)}`);
+  facts.push(...scene.stewards, scene.is_stored ? "the node is stopped" : `up ${duration(scene.uptime_s)}`);
   find("#facts").textContent = facts.filter(Boolean).join(" · ");
   // A run can finish before its last step.
   const done = scene.phase === "finished" ? 1 : total ? Math.min(1, step / total) : 0;

@@ -18,12 +18,16 @@ from gossamer.common.limits import DEFAULT_LIMITS
 from gossamer.gossip.discovery.messages import HELLO_PROTOCOL, SpecBytes, WantPeers, WantSpec
 from gossamer.gossip.membership.messages import Registers
 from gossamer.gossip.membership.register_table import RegisterTable
+from gossamer.gossip.stewards.decisions import Decisions
+from gossamer.gossip.stewards.stewardship import FILE
 from gossamer.node.home.config import NodeConfig
-from gossamer.node.home.folder import Home
+from gossamer.node.home.disk import LocalDisk
+from gossamer.node.home.folder import SPEC_FILE, Home
 from gossamer.p2p.identity.keys import Identity
 from gossamer.p2p.libp2p.transport import open_libp2p
 from gossamer.p2p.streams.rpc import serve_calls
 from gossamer.p2p.transport import PeerId
+from gossamer.training.spec.defaults import default_run, for_strangers
 from gossamer.training.spec.run_spec import canonical_bytes, parse_run_spec, run_id
 from tests.cli.conftest import Gossamer
 from tests.gossip.world import heartbeat
@@ -42,6 +46,19 @@ def test_renew_replaces_the_key_and_keeps_progress(gossamer: Gossamer, home: Hom
     assert result["former"]["peer"] == former == Identity.load(Path(result["former"]["file"])).peer
     assert stat.S_IMODE(home.identity_file.stat().st_mode) == 0o600
     assert (trained.read_bytes(), home.remembered_run()) == (b"weights", bytes(32))
+
+
+def test_renew_makes_the_new_key_a_steward_of_the_stored_runs(gossamer: Gossamer, home: Home) -> None:
+    first = json.loads(gossamer("init", "--json").out)["peer"]
+    own = for_strangers(default_run("own"), [first])
+    for spec in (own, for_strangers(default_run("joined"), [Identity.generate().peer])):
+        home.run_folder(run_id(spec)).mkdir(parents=True)
+        (home.run_folder(run_id(spec)) / SPEC_FILE).write_bytes(canonical_bytes(spec))
+    renewals = [json.loads(gossamer("keys", "renew", "--json").out) for _ in range(2)]
+    assert [each["steward_of"] for each in renewals] == [["own"], ["own"]]
+    stored = trio.run(FILE.read, LocalDisk(home.run_folder(run_id(own))))
+    known = Decisions(run_id(own), own.stewards).verified(stored.decisions, Identity.generate())
+    assert known.stewards == (first, *(each["peer"] for each in renewals))
 
 
 def test_renew_is_rejected_while_the_node_runs(gossamer: Gossamer, home: Home) -> None:

@@ -6,6 +6,7 @@ from pathlib import Path
 
 import pytest
 import typer
+from msgspec.structs import replace
 
 from gossamer.cli.common import command
 from gossamer.cli.exit_codes import ExitCode
@@ -14,6 +15,7 @@ from gossamer.cli.testnet import preparing
 from gossamer.cli.testnet.folder import prepare_nodes
 from gossamer.node.planning import new_run, shared_machine
 from gossamer.node.shared_data.origins import origin_of
+from gossamer.p2p.identity.keys import Identity
 from gossamer.training.devices.capabilities import DeviceCapabilities
 from tests.cli.commands.canned import ENTRY
 from tests.cli.commands.planning.new_models import INPUTS, starts  # noqa: F401
@@ -43,7 +45,8 @@ def test_a_testnet_plans_the_same_job_as_the_real_run(gossamer, starts, job):  #
     for arguments in (["run", *INPUTS, *JOBS[job]], real_run):
         done = gossamer(*arguments, "--bootstrap", ENTRY)
         assert done.code == ExitCode.OK, done.err
-    assert [each.spec for each in starts] == [plan.spec, plan.spec]
+    rehearsed = replace(plan.spec, stewards=starts[0].spec.stewards)  # A testnet has a key of its own.
+    assert [each.spec for each in starts] == [rehearsed, rehearsed]
 
 
 def test_every_option_is_repeated_in_the_command_for_the_real_run():
@@ -60,6 +63,7 @@ def test_every_option_is_repeated_in_the_command_for_the_real_run():
         "--for": "90m",
         "--held-out": "0",
         "--learning-rate": "0.001",
+        "--steward": Identity.generate().peer,
     }
     for option in typer.main.get_command(app).params:
         if option.rich_help_panel != "Global options":
@@ -77,6 +81,13 @@ def test_repeating_the_command_resumes_and_another_job_needs_fresh(gossamer):
     assert "--fresh" in gossamer("testnet", "up", *INPUTS, "--steps", "40").err
     other = launch_plan(SWARM, *INPUTS, "--steps", 40, "--fresh").spec
     assert (other.name, other.train.steps) == (first.spec.name, 40)
+
+
+def test_first_node_is_the_steward_of_a_public_rehearsal():
+    plan = launch_plan(SWARM, *INPUTS, "--public", "--steps", 30, "--alone", 1)
+    swarm, _ = prepare_nodes(plan)
+    assert plan.spec.stewards == (Identity.load(swarm[0].home.identity_file).peer,)
+    assert launch_plan(SWARM, *INPUTS, "--public", "--alone", 1).spec == plan.spec
 
 
 def test_all_nodes_find_the_sources_of_a_mixture():

@@ -13,10 +13,13 @@ import torch
 from gossamer.cli.exit_codes import ExitCode
 from gossamer.cli.main import main
 from gossamer.node.home.config import NodeConfig
+from gossamer.node.home.folder import Home
+from gossamer.node.planning.founder import as_continued, founder_of
 from gossamer.node.planning.step_time import StepTime
 from gossamer.node.starting.base_model import resolve_base_model
+from gossamer.p2p.identity.keys import Identity
 from gossamer.training.data.batches.npz_files import read_examples
-from gossamer.training.spec.defaults import default_run
+from gossamer.training.spec.defaults import default_run, for_strangers
 from gossamer.training.spec.models import HuggingFaceSpec, LoraSpec, MlpSpec
 from gossamer.training.spec.run_spec import load_run_spec
 from gossamer.training.spec.sections import JsonlDataSpec, TextDataSpec
@@ -41,7 +44,7 @@ def test_new_spec_is_the_default_run_named_after_the_file(tmp_path: Path) -> Non
     assert load_run_spec(tmp_path / "b.toml").name == "other"
 
 
-def test_public_flag_changes_only_the_rules_for_strangers(tmp_path: Path) -> None:
+def test_public_flag_changes_only_the_rules_for_strangers(tmp_path: Path, home: Home) -> None:
     for name, flags in (("for-us", []), ("for-all", ["--public"])):
         assert main(["train", "new", str(tmp_path / f"{name}.toml"), "--name", "mine", *flags]) == ExitCode.OK
     ours, all_welcome = ((tmp_path / f"{name}.toml").read_text() for name in ("for-us", "for-all"))
@@ -50,8 +53,24 @@ def test_public_flag_changes_only_the_rules_for_strangers(tmp_path: Path) -> Non
         'newcomers = "earned"',
         "replicas = 2",
         "rate = 1.13",
+        f'stewards = ["{Identity.load(home.identity_file).peer}"]',
     }
     assert set(ours.splitlines()) <= set(all_welcome.splitlines())
+
+
+def test_further_stewards_need_a_public_run_and_a_peer_id(tmp_path: Path, home: Home) -> None:
+    file, friend = tmp_path / "run.toml", Identity.generate().peer
+    assert main(["train", "new", str(file), "--steward", friend]) == ExitCode.USAGE
+    assert main(["train", "new", str(file), "--public", "--steward", friend[-8:]]) == ExitCode.USAGE
+    assert main(["train", "new", str(file), "--public", "--steward", friend]) == ExitCode.OK
+    assert load_run_spec(file).stewards == (Identity.load(home.identity_file).peer, friend)
+
+
+def test_whoever_continues_a_public_run_becomes_its_steward(home: Home) -> None:
+    own, other = founder_of(home), Identity.generate().peer
+    for before, after in (([other], (own,)), ([], (own,)), ([other, own], (other, own))):
+        assert as_continued(home, for_strangers(default_run("ours"), before)).stewards == after
+    assert as_continued(home, default_run("ours")) == default_run("ours")
 
 
 def test_every_section_has_a_comment(tmp_path: Path) -> None:

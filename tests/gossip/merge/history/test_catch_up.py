@@ -421,6 +421,7 @@ async def test_hints_from_dead_members_are_skipped(autojump_clock):
         switch=None,
         followers=None,
         standby=set,
+        compliance=None,
     )
     for peer in dead:
         catch_up.hint(peer, b"old", 5)

@@ -1,0 +1,130 @@
+"""The set of decisions that are in force, as an immutable value. No I/O.
+
+Appointments accumulate, and of every other kind only the latest decision holds. Adding decisions is therefore
+commutative and idempotent: members agree once they have seen the same ones, and an old decision that is replayed
+changes nothing. A decision counts only if its author is in the spec, or was appointed by an earlier one.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from dataclasses import dataclass, replace
+from functools import cached_property
+from typing import Generic, NamedTuple, TypeVar
+
+from gossamer.common.cbor import encode
+from gossamer.common.errors import GossamerError
+from gossamer.gossip.stewards.messages import (
+    APPOINTMENTS_MAX,
+    Appoint,
+    BlockPeers,
+    CancelRollBack,
+    Choice,
+    Decision,
+    DecisionClaim,
+    EndRun,
+    LimitPace,
+    RollBack,
+)
+from gossamer.p2p.identity.keys import Signer
+from gossamer.p2p.transport import PeerId
+
+PURPOSE = "gossamer/decision/1"
+
+C = TypeVar("C", BlockPeers, EndRun, RollBack, CancelRollBack, LimitPace)
+
+
+class ForgedDecision(GossamerError):
+    """A decision was not signed for this run by the steward that it names."""
+
+
+class InForce(NamedTuple, Generic[C]):
+    choice: C
+    decision: Decision
+
+
+@dataclass(frozen=True)
+class Decisions:
+    run: bytes
+    named: tuple[str, ...]
+    """The stewards that the spec names. A run without any has no decisions."""
+    entries: tuple[Decision, ...] = ()
+    """Oldest first."""
+
+    @cached_property
+    def stewards(self) -> tuple[PeerId, ...]:
+        appointed = (each.choice.peer for each in self.entries if isinstance(each.choice, Appoint))
+        return tuple(map(PeerId, (*self.named, *appointed)))
+
+    @cached_property
+    def blocked(self) -> frozenset[PeerId]:
+        """A steward cannot be blocked."""
+        blocks = self.latest(BlockPeers)
+        return frozenset(map(PeerId, blocks.choice.peers if blocks else ())).difference(self.stewards)
+
+    @property
+    def end(self) -> InForce[EndRun] | None:
+        end = self.latest(EndRun)
+        return end if end and end.choice.in_ms is not None else None
+
+    @property
+    def rollback(self) -> InForce[RollBack] | None:
+        return self.latest(RollBack)
+
+    def latest(self, kind: type[C]) -> InForce[C] | None:
+        for decision in self.entries:
+            if isinstance(decision.choice, kind):
+                return InForce(decision.choice, decision)
+        return None
+
+    def including(self, decisions: Iterable[Decision]) -> Decisions:
+        """Return the set that also accounts for ``decisions``, whose signatures have been checked."""
+        stewards = set(self.named)
+        appointments: list[Decision] = []
+        latest: dict[type, Decision] = {}
+        for decision in sorted({*self.entries, *decisions}, key=_order):
+            choice = decision.choice
+            if decision.steward not in stewards:
+                continue
+            if not isinstance(choice, Appoint):
+                latest[RollBack if isinstance(choice, CancelRollBack) else type(choice)] = decision
+            elif choice.peer not in stewards and len(appointments) < APPOINTMENTS_MAX:
+                stewards.add(choice.peer)
+                appointments.append(decision)
+        entries = tuple(sorted([*appointments, *latest.values()], key=_order))
+        return self if entries == self.entries else replace(self, entries=entries)
+
+    def verified(self, decisions: Iterable[Decision], signer: Signer) -> Decisions:
+        """Like ``including``, for decisions from a peer. Raises ForgedDecision."""
+        unknown = [decision for decision in decisions if decision not in self.entries]
+        for each in unknown:
+            claim = self._claim(each.steward, each.number, each.at_ms, each.choice)
+            if not signer.verify(PeerId(each.steward), PURPOSE, claim, each.signature):
+                raise ForgedDecision("a decision that its author did not sign for this run")
+        return self.including(unknown) if unknown else self
+
+    def covers(self, decisions: Iterable[Decision]) -> bool:
+        """Return whether each of ``decisions`` is in this set, or superseded by it."""
+        return self.including(decisions) is self
+
+    def deciding(self, choice: Choice, signer: Signer, wall_time_s: float) -> Decisions:
+        """Return the set with a new decision. It is unchanged unless ``signer`` is a steward.
+
+        The number follows the clock, so that it also exceeds those of earlier decisions that this steward has missed.
+        A limit on the pace is the exception, because one from a steward that is out of date would hold the run back.
+        """
+        at_ms = max(0, round(1000 * wall_time_s))
+        number = max((each.number for each in self.entries), default=0) + 1
+        if not isinstance(choice, LimitPace):
+            number = max(number, at_ms)
+        signature = signer.sign(PURPOSE, self._claim(signer.peer, number, at_ms, choice))
+        return self.including(
+            [Decision(steward=signer.peer, number=number, at_ms=at_ms, choice=choice, signature=signature)]
+        )
+
+    def _claim(self, steward: str, number: int, at_ms: int, choice: Choice) -> bytes:
+        return encode(DecisionClaim(run=self.run, steward=steward, number=number, at_ms=at_ms, choice=choice))
+
+
+def _order(decision: Decision) -> tuple[int, bytes]:
+    return decision.number, decision.signature

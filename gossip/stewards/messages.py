@@ -1,0 +1,92 @@
+"""The decisions that a steward can sign. They have no floats, which would make every merge record slower to encode."""
+
+from __future__ import annotations
+
+from typing import Annotated
+
+from msgspec import Meta
+
+from gossamer.gossip.messages import BLOCKED_MAX, Count, GossipMessage, Hash, PeerText, Signature
+from gossamer.p2p.transport import ProtocolName
+
+DECISIONS_PROTOCOL = ProtocolName("/gossamer/decisions/1")
+APPOINTMENTS_MAX = 16
+
+
+# --- stewards' decisions --------------------------------------------------------------------------------------
+
+
+class Appoint(GossipMessage, frozen=True):
+    """Makes ``peer`` a steward for the rest of the run."""
+
+    peer: PeerText
+
+
+class BlockPeers(GossipMessage, frozen=True):
+    """All peers that are blocked from the run."""
+
+    peers: Annotated[tuple[PeerText, ...], Meta(max_length=BLOCKED_MAX)]
+
+
+class EndRun(GossipMessage, frozen=True):
+    """Ends the run ``in_ms`` after the decision. Null withdraws an earlier end."""
+
+    in_ms: Count | None
+    by_patience: bool = False
+    """True if the steward's held-out loss is the reason."""
+
+
+class RollBack(GossipMessage, frozen=True):
+    """Returns the run to the merge at ``height`` and ``point``, whose results have this digest."""
+
+    height: Annotated[int, Meta(ge=1, le=2**53)]
+    point: Count
+    results: Hash
+
+
+class CancelRollBack(GossipMessage, frozen=True):
+    """Withdraws the rollback with this ``number``. It is of the same kind as RollBack."""
+
+    number: Count
+
+
+class LimitPace(GossipMessage, frozen=True):
+    """The highest merge point that the run may have reached at the time of the decision, and how fast that rises."""
+
+    point: Count
+    points_per_day: Count
+
+
+Choice = Appoint | BlockPeers | EndRun | RollBack | CancelRollBack | LimitPace
+
+
+class Decision(GossipMessage, frozen=True):
+    """A steward's choice, signed for the purpose ``gossamer/decision/1`` over a DecisionClaim."""
+
+    steward: PeerText
+    number: Count
+    """Of two decisions of one kind, the one with the higher number holds."""
+    at_ms: Count
+    """The time on the steward's clock, since the Unix epoch."""
+    choice: Choice
+    signature: Signature
+
+
+class DecisionClaim(GossipMessage, frozen=True):
+    """The payload of a decision's signature: all other fields of the decision, and the run id."""
+
+    run: Hash
+    steward: PeerText
+    number: Count
+    at_ms: Count
+    choice: Choice
+
+
+DecisionList = Annotated[tuple[Decision, ...], Meta(max_length=APPOINTMENTS_MAX + 4)]
+"""The appointments, and one decision of each other kind."""
+
+
+class KnownDecisions(GossipMessage, frozen=True):
+    """The decisions in force, as far as the sender knows. Answered by KnownDecisions."""
+
+    decisions: DecisionList

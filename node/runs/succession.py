@@ -1,0 +1,36 @@
+"""Passes the stewardship of a home's runs on to its new key."""
+
+from __future__ import annotations
+
+from gossamer.common.errors import GossamerError
+from gossamer.gossip.stewards.decisions import Decisions
+from gossamer.gossip.stewards.messages import APPOINTMENTS_MAX, Appoint, KnownDecisions
+from gossamer.gossip.stewards.stewardship import FILE
+from gossamer.node.home.disk import LocalDisk
+from gossamer.node.home.folder import Home
+from gossamer.node.runs.past_runs import past_runs
+from gossamer.p2p.identity.keys import Signer
+
+
+async def appoint_successor(home: Home, former: Signer, successor: str, wall_time_s: float) -> list[str]:
+    """Appoint ``successor`` in each stored run of which ``former`` is a steward, and return their names.
+
+    The node passes the appointment on when it next starts. Raises GossamerError or OSError.
+    """
+    names = []
+    for run in past_runs(home):
+        disk, known = LocalDisk(home.run_folder(run.id)), Decisions(run.id, run.spec.stewards or ())
+        if stored := await FILE.load(disk):
+            known = known.including(stored.decisions)
+        if former.peer not in known.stewards:
+            continue
+        known = known.deciding(Appoint(peer=successor), former, wall_time_s)
+        if successor not in known.stewards:
+            raise GossamerError(
+                f"the key was not replaced, because the run {run.spec.name} would lose its steward",
+                why=f"it already has {APPOINTMENTS_MAX} appointed stewards, which is the limit",
+                fix=f"keep this key, or first delete the run here: gossamer runs remove {run.id.hex()[:16]}",
+            )
+        await FILE.write(disk, KnownDecisions(decisions=known.entries))
+        names.append(run.spec.name)
+    return names
