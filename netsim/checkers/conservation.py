@@ -193,13 +193,14 @@ class Conservation(BaseChecker):
         """Return whether a member may drop its progress when it moves to ``merge``. There are three causes:
 
         * A rollback or a dropped branch has undone the merge that the progress was based on.
-        * It was based on the initial weights, and the member skips the first merge.
+        * It was based on the initial weights, and the member skips the first merge or has started without a trainer.
         * It is a checkpoint's, and later contributions were merged by records that the member no longer stores.
         """
         if self.merged.undoes(merge, member.base):
             return True
         if member.base == node.mode.merge_host.genesis:
-            return self.merged.parent_of(merge) != member.base
+            has_started_paused = member.is_resuming and trainer_of(node).is_released
+            return has_started_paused or self.merged.parent_of(merge) != member.base
         has_contributed = self.merged.has_contributed(node.contact.local, member.base, merge)
         return member.is_resuming and has_contributed and not _stores_path(node, member.base, merge)
 
