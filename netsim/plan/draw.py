@@ -81,7 +81,10 @@ class SeedPlan:
 
     def apply_to(self, scenario: Scenario) -> Scenario:
         scenario = with_job(scenario, self.job, self.seed) if self.job else scenario
-        run = replace(scenario.run, recipe=self.recipe or scenario.run.recipe, outer=self._outer_of(scenario))
+        run = scenario.run
+        if self.job and self.recipe not in (None, run.recipe):  # Earlier recipes have no stewards.
+            run = replace(run, stewards=msgspec.UNSET)
+        run = replace(run, recipe=self.recipe or run.recipe, outer=self._outer_of(scenario))
         run = replace(run, init=self.init or run.init, merge=self.merge or run.merge)
         return replace(scenario, run=run, nodes=len(self.routers))
 
