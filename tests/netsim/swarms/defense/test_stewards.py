@@ -7,9 +7,13 @@ import trio
 
 from gossamer.common.errors import GossamerError
 from gossamer.common.limits import DEFAULT_LIMITS
+from gossamer.gossip.stewards.messages import LimitPace
 from gossamer.netsim.world.forgery import override
+from gossamer.node.costs import Costs
 from gossamer.node.peers.stewards import appoint
+from gossamer.node.weights.pacing.speed_limit import LEAD
 from tests.netsim.swarms.defense.stewarded_runs import (
+    STEP_S,
     admit,
     found_together,
     have_finished,
@@ -236,3 +240,31 @@ def test_steward_gets_a_seat_in_a_full_swarm():
         assert stranger.contact.connections.awaits_room
 
     run(script, machines=4, limits=dataclasses.replace(DEFAULT_LIMITS, merging_members_max=2))
+
+
+def test_honest_members_that_are_far_faster_than_the_founder_finish_later_and_together():
+    async def script(world):
+        world.machines[0].costs = Costs(step_s=10 * STEP_S)
+        for machine in world.machines[1:]:
+            machine.costs = Costs(step_s=STEP_S / 4)
+        world.fault_free_since_s = None
+        founder = await world.start(0)
+        await until(lambda: founder.contact.stewardship.known.latest(LimitPace), 120)
+        joined_s = trio.current_time()
+        volunteers = [await world.start(number, bootstrap=0) for number in (1, 2)]
+        await until(lambda: have_finished(founder, *volunteers), 400)
+        assert trio.current_time() - joined_s > 0.8 * founder.spec.train.steps * 10 * STEP_S / LEAD
+        assert not any(record.combines for record in records(founder))
+
+    run(script, machines=3, spec=public_run(steps=100))
+
+
+@pytest.mark.parametrize("offset_s", [-3600, 3600])
+def test_member_with_a_wrong_clock_keeps_merging_with_the_others(offset_s):
+    async def script(world):
+        nodes = await found_together(world)
+        nodes[1].contact.stewardship._wall_time_s = lambda: trio.current_time() + offset_s
+        await merges(nodes, 20)
+        assert all(len(record.contributors) == 3 for record in records(nodes[1]))
+
+    run(script, machines=3)
