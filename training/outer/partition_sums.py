@@ -170,21 +170,42 @@ class PartitionAverager:
             try:
                 contribution = read_values(self._codec, self._inputs[number].data, self._count)
                 self._contributions[number] = contribution
-                outcome = self._norm(contribution, warming_up=self._inputs[number].warming_up)
+                outcome = self._norm(contribution, self.reference, self._inputs[number].warming_up)
             except ValueError as error:
                 outcome = rejection_of(error)
             if isinstance(outcome, RejectedValues):
                 return InputFault(number, outcome)
             self._norms[number] = outcome
+        if fault := self._fault_hidden_by_reference():
+            return fault
         if self._compared:
             outliers = norm_outliers(self._norms, [item.weight for item in self._inputs])
             return next((InputFault(*item) for item in outliers.items()), None)
         return None
 
-    def _norm(self, contribution: EncodedValues, *, warming_up: bool) -> float | RejectedValues:
+    def _fault_hidden_by_reference(self) -> InputFault | None:
+        """Validate against the global weights if the local ones are far larger, since those would let anything pass.
+
+        If all inputs have grown that much, the model has, and none is at fault.
+        """
+        if self._global_weights is None or len(self._inputs) == 1:
+            return None
+        base = MeasuredValues(self._global_weights, self.reference.spans, self._global_moments)
+        if base.check_moments(self.reference.moments, warming_up=True) is None:
+            return None
+        faults = [
+            InputFault(number, outcome)
+            for number, contribution in self._contributions.items()
+            if isinstance(outcome := self._norm(contribution, base, warming_up=True), RejectedValues)
+        ]
+        return faults[0] if 0 < len(faults) < len(self._inputs) else None
+
+    def _norm(
+        self, contribution: EncodedValues, reference: MeasuredValues, warming_up: bool
+    ) -> float | RejectedValues:
         """Return the input's norm, or reject it if the weights it implies are too large. Raises ValueError."""
         squares = None if self._global_weights is None else contribution.squares()
-        if squares is not None and self._passes_by_bound(squares, warming_up=warming_up):
+        if squares is not None and self._passes_by_bound(squares, reference, warming_up):
             return math.sqrt(squares.sum().item())
         spans = self.reference.spans
         accumulator = MomentAccumulator(spans)
@@ -198,20 +219,20 @@ class PartitionAverager:
             (span.stop - span.start) * item.mean_square for span, item in zip(spans, moments, strict=True)
         )
         square = weights_square if self._global_weights is None else accumulator.subtrahend_square
-        return self.reference.check_moments(moments, warming_up=warming_up) or math.sqrt(square)
+        return reference.check_moments(moments, warming_up=warming_up) or math.sqrt(square)
 
     @cached_property
     def _global_moments(self) -> Sequence[Moments]:
         assert self._global_weights is not None
         return MeasuredValues.of(self._global_weights, self.reference.spans).moments
 
-    def _passes_by_bound(self, squares: Tensor, *, warming_up: bool) -> bool:
+    def _passes_by_bound(self, squares: Tensor, reference: MeasuredValues, warming_up: bool) -> bool:
         """Return whether any pseudo-gradient with these per-block ``squares`` must pass the magnitude check."""
         bounds, blocks = [], squares.numpy()
         for span, moments in zip(self.reference.spans, self._global_moments, strict=True):
             square = blocks[span.start // BLOCK : -(-span.stop // BLOCK)].sum().item()
             bounds.append(moments.within(math.sqrt(square / (span.stop - span.start))))
-        return self.reference.check_moments(bounds, warming_up=warming_up) is None
+        return reference.check_moments(bounds, warming_up=warming_up) is None
 
     def averages(self, inputs: Sequence[tuple[EncodedValues, int]]) -> Iterator[tuple[slice, Tensor]]:
         """Yield the weighted average block by block. ``fault`` is final only once the iterator is exhausted."""

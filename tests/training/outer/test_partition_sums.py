@@ -220,3 +220,14 @@ def test_a_spilled_residual_carries_the_compression_error_in_half_the_bytes() ->
     assert spilled.values().nbytes == 2 * count
     spilled.prefetch()
     torch.testing.assert_close(spilled.values().float(), exact.values(), rtol=0.01, atol=0)
+
+
+@pytest.mark.parametrize(("other_size", "faulty"), [(1e-3, 1), (1000.0, None)], ids=["alone", "all"])
+def test_owner_whose_weights_have_exploded_blames_itself_unless_all_have_grown(
+    other_size: float, faulty: int | None
+) -> None:
+    codec, global_weights, own = UPDATE_CODECS["nf2"], random_values(1, 1.0), random_values(2, 1000.0)
+    inputs = [PartitionInput(codec.encode(delta), 1, False) for delta in (random_values(3, other_size), own)]
+    reference = MeasuredValues.of(global_weights - own, SPANS)
+    fault = PartitionAverager(inputs, codec, global_weights, reference, own=1, compared=False).fault
+    assert (fault and fault.index) == faulty

@@ -201,12 +201,7 @@ def test_home_with_a_record_but_not_its_weights_merges_again():
     run(script, replace(FRIENDS, recipe=3))
 
 
-SICK_OWNER = pytest.mark.xfail(
-    strict=False, reason="two members have no majority against a ruined owner of the sum"
-)
-
-
-@pytest.mark.parametrize("seed", [FRIENDS.seed, pytest.param(2, marks=SICK_OWNER)])
+@pytest.mark.parametrize("seed", [FRIENDS.seed, 2], ids=["healthy-owner", "sick-owner"])
 def test_member_with_ruined_weights_returns_to_the_global_ones_after_one_refusal(seed):
     async def script(world):
         healthy, sick = await world.start_all()
