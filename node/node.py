@@ -30,6 +30,7 @@ from gossamer.gossip.membership.states import PAUSED, is_paused
 from gossamer.gossip.notifier import ChangeNotifier
 from gossamer.gossip.reputation import PeerReputation
 from gossamer.node.estimates.time_remaining import Forecast, SwarmSpeeds
+from gossamer.node.estimates.traffic_budget import TrafficBudget
 from gossamer.node.estimates.write_budget import WriteBudget
 from gossamer.node.mode import Mode
 from gossamer.node.peers import stewards
@@ -120,6 +121,7 @@ class Node(Generic[M]):
         self.checkpoints = Checkpoints(disk)
         trained = learner.size.values if isinstance(learner, TrainerHandle) else 0
         self.write_budget = WriteBudget(options.disk_bytes_per_day_max, trained)
+        self.traffic_budget = TrafficBudget.of(spec, trained)
         self.block_list = BlockList(disk, contact.reputation)
         self.blob_server = blobs or open_blobs(transport, disk, options)
         self.blob_server.reputation = contact.reputation

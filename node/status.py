@@ -98,7 +98,7 @@ class HeldOutCurve(msgspec.Struct, frozen=True, kw_only=True):
     """True if ``best`` is better than the latest point by more than noise explains."""
 
 
-PaceLimit = Literal["steps", "uplink", "budget", "disk"]
+PaceLimit = Literal["steps", "uplink", "budget", "disk", "run_budget"]
 
 
 DiscardReason = Literal["rejected", "refused", "behind", "rollback", "branch"]
@@ -138,6 +138,15 @@ class PaceStatus(msgspec.Struct, frozen=True, kw_only=True):
     """True if this node sits out most merges, because it needs much longer for one than the majority."""
     waits_for: str | None = None
     """The slower member with other data for which this node pauses between steps, if any."""
+
+
+class LimitStatus(msgspec.Struct, frozen=True, kw_only=True):
+    """One of the node's daily or monthly traffic limits."""
+
+    setting: str
+    bytes_max: int
+    used: int
+    renews_in_s: float
 
 
 PauseStage = Literal["pausing", "paused", "resuming"]
@@ -603,6 +612,10 @@ class NodeStatus(msgspec.Struct, frozen=True, kw_only=True):
     bytes_sent_today: int = 0
     """Since 00:00 UTC, including earlier processes."""
     bytes_received_today: int = 0
+    bytes_sent_this_month: int = 0
+    """Since the last billing day."""
+    bytes_received_this_month: int = 0
+    traffic_limits: list[LimitStatus] = []
     peers: list[PeerStatus]
     blocked: dict[str, str] = {}
     """The peers that this node blocks, and why."""

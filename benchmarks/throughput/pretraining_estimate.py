@@ -20,6 +20,7 @@ from benchmarks.memory.models import workload_for
 from benchmarks.throughput.roofline import BANDWIDTH_SHARE, PRODUCT_SHARE, RTX_3060, RTX_4090, Card, Roofline
 from gossamer.node.home.config import NodeConfig
 from gossamer.node.planning.model_sizes import member_needs
+from gossamer.node.planning.request import TRAFFIC_BYTES
 from gossamer.training.devices.capabilities import DeviceCapabilities
 from gossamer.training.inner import muon
 from gossamer.training.inner.memory.memory_plan import FitError
@@ -105,11 +106,11 @@ def duration_text(work: Workload, card: Card, *, is_compiled: bool = True, membe
 
 
 def _traffic_text(work: Workload, card: Card, members: int) -> str:
-    """Return what a member sends if merges take their whole share of its uplink throughout the run."""
+    """Return what a member sends if merges take their whole share of its uplink, or the whole budget of a month."""
     if not _fits(cards.card(card.size_gb), work):
         return "Does not fit"
     sent = NodeConfig().uplink_share * UPLINK_BYTES_PER_S * duration_s(work, card, members=members)
-    return f"{round(sent / 1e9, -1):.0f} GB"
+    return f"{round(min(sent, TRAFFIC_BYTES / 2) / 1e9, -1):.0f} GB"
 
 
 def table() -> str:

@@ -31,6 +31,7 @@ from gossamer.cli.inputs.run_ids import find_run, names_a_run
 from gossamer.cli.inputs.swarm_lists import FoundSwarm, find_swarm, read_swarm
 from gossamer.common.imports import large_imports
 from gossamer.node.daemon.node_start import NodeStart, StartedBy
+from gossamer.node.downloads.meter import HubMeter
 from gossamer.node.home.config import NodeConfig
 from gossamer.node.home.creation import prepare_home
 from gossamer.node.home.folder import SPEC_FILE, Home
@@ -80,7 +81,11 @@ def run(
         prepare_home(home)
     peer = Identity.load(home.identity_file).peer
     config = request.config(home)
-    with _reporter(common, config, request) as startup, contextlib.suppress(StoppedEarly):
+    with (
+        HubMeter.of(home).installed(),
+        _reporter(common, config, request) as startup,
+        contextlib.suppress(StoppedEarly),
+    ):
         if fine_tune is not None:
             startup.note("inspecting the model and the data", peer=peer)
             startup.open_log()
@@ -112,7 +117,7 @@ def join(
     _, public_peers = split_bootstrap(config, request.bootstrap)
     start_notices.tell_public_network(common, config)
     named = read_swarm(common, text)  # This comes before any progress, because the user may have to paste it.
-    with _reporter(common, config, request) as startup:
+    with HubMeter.of(home).installed(), _reporter(common, config, request) as startup:
         startup.note("looking for the swarm")
         with common.activity("looking for the swarm"):
             swarm = find_swarm(common, named, lists, public_peers)

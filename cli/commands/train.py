@@ -18,7 +18,7 @@ from gossamer.cli.inputs.data_options import (
     single_data,
 )
 from gossamer.cli.inputs.length_options import LengthOptions
-from gossamer.cli.inputs.new_run_options import NewRunOptions, checked_learning_rate
+from gossamer.cli.inputs.new_run_options import NewRunOptions, TrafficOption, checked_learning_rate
 from gossamer.cli.inputs.run_ids import find_run
 from gossamer.cli.inputs.settings import PlanningFlags
 from gossamer.cli.inputs.weights import WeightsChoice, weights_kind
@@ -120,6 +120,7 @@ def continue_last(
             parser=checked_learning_rate,
         ),
     ] = None,
+    traffic: TrafficOption = None,
     run: Annotated[
         str | None,
         typer.Option(
@@ -171,7 +172,7 @@ def continue_last(
     if past is not None and data is None and not share_data:
         data, earlier_columns = remembered_data(home, past)
         flags = replace(flags, columns=flags.columns or earlier_columns)
-    request = RunRequest(data=data, length=asked, usage=usage, share_data=share_data)
+    request = RunRequest(data=data, length=asked, usage=usage, share_data=share_data, traffic=traffic)
     past = check_continuable(home, past, request, run)
     if past.spec.one_byte and learning_rate is not None:
         raise typer.BadParameter(

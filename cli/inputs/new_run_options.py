@@ -14,9 +14,15 @@ import typer
 from gossamer.cli.inputs.data_options import SHARE_DATA_HELP, DataOptions
 from gossamer.cli.inputs.durations import time_argument
 from gossamer.cli.inputs.length_options import LengthOptions
+from gossamer.common.units import parse_bytes
 from gossamer.node.planning.request import Mix, RunRequest
 from gossamer.training.spec.models import RANK_MAX, SIZE_MAX, SIZE_MIN
-from gossamer.training.spec.sections import PEER_ID_PATTERN, STEWARDS_MAX
+from gossamer.training.spec.sections import (
+    PEER_ID_PATTERN,
+    STEWARDS_MAX,
+    TRAFFIC_BYTES_MAX,
+    TRAFFIC_BYTES_MIN,
+)
 from gossamer.training.spec.sizes import parse_size, size_text
 
 
@@ -43,6 +49,18 @@ def _checked_stewards(peers: list[str] | None) -> list[str] | None:
     if len(peers or ()) >= STEWARDS_MAX:
         raise typer.BadParameter(f"a run starts with at most {STEWARDS_MAX} stewards, including its founder")
     return peers
+
+
+def _checked_traffic(text: str) -> int:
+    if text.lower() in ("none", "unlimited"):
+        return 0
+    try:
+        size = parse_bytes(text, "month")
+    except ValueError as error:
+        raise typer.BadParameter(f"{error}, or none") from error
+    if size and not TRAFFIC_BYTES_MIN <= size <= TRAFFIC_BYTES_MAX:
+        raise typer.BadParameter(f"{text!r} is not from 1 MB to 1000 TB; write for example 200GB, or none")
+    return size
 
 
 def _size_argument(size: int) -> str:
@@ -106,6 +124,16 @@ _LEARNING_RATE = _option(
     metavar="RATE",
     parser=checked_learning_rate,
 )
+TrafficOption = Annotated[
+    int | None,
+    _option(
+        "--traffic",
+        "The most that a member may send and receive together in 30 days, such as 200GB, or none. Merges become less"
+        " frequent if the run would need more. Defaults to 400GB, or to the budget of the run that is continued.",
+        metavar="SIZE",
+        parser=_checked_traffic,
+    ),
+]
 _FULL = _option(
     "--full",
     "Train all weights of --model instead of LoRA adapters. On a large amount of plain text, the run gets the steps"
@@ -149,6 +177,7 @@ class NewRunOptions:
     full: Annotated[bool, _FULL] = False
     from_scratch: Annotated[bool, _FROM_SCRATCH] = False
     size: Annotated[int | None, _SIZE] = None
+    traffic: TrafficOption = None
     one_byte: Annotated[bool, _ONE_BYTE] = False
     sized_for: Annotated[Literal["cpu", "gpu"] | None, _SIZED_FOR] = None
     length: LengthOptions
@@ -181,6 +210,7 @@ class NewRunOptions:
             full=self.full,
             from_scratch=self.from_scratch,
             size=self.size,
+            traffic=self.traffic,
             one_byte=self.one_byte,
             public=public,
             stewards=tuple(self.steward or ()),
@@ -211,6 +241,7 @@ class NewRunOptions:
             ("--name", self.name),
             *(("--steward", each) for each in self.steward or ()),
             ("--sized-for", self.sized_for),
+            ("--traffic", "none" if self.traffic == 0 else self.traffic),
             ("--steps", length.steps),
             ("--epochs", length.epochs),
             ("--for", length.time_s and time_argument(length.time_s)),

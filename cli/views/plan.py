@@ -11,6 +11,7 @@ from gossamer.cli.views.status import parameters_text
 from gossamer.common.formatting import format_bytes, pluralize, rough_duration
 from gossamer.common.system import shell
 from gossamer.node.estimates.time_remaining import sequences_per_step
+from gossamer.node.estimates.traffic import Traffic
 from gossamer.node.planning.context import ContextPlan
 from gossamer.node.planning.epoch import Epoch
 from gossamer.node.planning.length import Length, two_digits
@@ -76,6 +77,7 @@ def plan_lines(plan: RunPlan, request: RunRequest) -> list[str]:
         lines.append(f"traffic  {plan.traffic.total_text()}")
         if daily := plan.traffic.daily:
             lines.append(f"per day  {daily}")
+        lines += [f"{label:<8} {text}" for label, text in _budget_rows(plan.traffic)]
     if plan.spec.shared_data:
         lines += _sharing_lines(plan.spec)
     return lines + [f"{label:<8} {text}" for label, text in _warning_rows(plan)]
@@ -100,7 +102,7 @@ def summary_rows(plan: RunPlan, request: RunRequest) -> list[tuple[str, str]]:
         *_size_rows(plan),
     ]
     if plan.traffic:
-        rows.append(plan.traffic.row())
+        rows += [plan.traffic.row(), *_budget_rows(plan.traffic)]
     if plan.sizing and plan.sizing.is_for_other_machines:
         rows.append(
             ("note", "sized for GPUs, unlike this machine; for CPUs, add --device cpu and a new --name")
@@ -112,6 +114,11 @@ def summary_rows(plan: RunPlan, request: RunRequest) -> list[tuple[str, str]]:
     if request.public and not request.name:
         rows.append(("name", f"{plan.spec.name}, which others see; set it with --name"))
     return rows + _warning_rows(plan)
+
+
+def _budget_rows(traffic: Traffic) -> list[tuple[str, str]]:
+    advice = "; change it with --traffic"
+    return [(label, text + advice * (label == "slowed")) for label, text in traffic.budget_rows()]
 
 
 def _method_text(spec: RunSpec) -> str:

@@ -12,7 +12,7 @@ from rich.text import Text
 
 from gossamer.cli.views.contributions import shares_text
 from gossamer.common.formatting import duration as duration
-from gossamer.common.formatting import format_bytes, pluralize
+from gossamer.common.formatting import format_bytes, format_decimal_bytes, pluralize, rough_duration
 from gossamer.common.system import shell
 from gossamer.gossip.presence.names import member_label
 from gossamer.node.status import (
@@ -22,6 +22,7 @@ from gossamer.node.status import (
     DataReading,
     HeldOutCurve,
     JoiningPeer,
+    LimitStatus,
     LogStatus,
     MixReport,
     NodeStatus,
@@ -43,7 +44,8 @@ _PACE_LIMITS = {
     "steps": "long steps",
     "uplink": "uplink (setting: uplink_share)",
     "disk": "budget for disk writes (setting: disk_bytes_per_day_max)",
-    "budget": "daily data budget (settings: upload_bytes_per_day_max, download_bytes_per_day_max)",
+    "budget": "data budget (settings: the limits per day and per month)",
+    "run_budget": "share of the run's traffic budget",
 }
 
 BARS = "▁▂▃▄▅▆▇█"
@@ -387,9 +389,15 @@ def _network_lines(status: NodeStatus) -> list[tuple[str, str]]:
             f"sent {format_bytes(status.bytes_sent)}, received {format_bytes(status.bytes_received)}; "
             f"today {format_bytes(status.bytes_sent_today)} and {format_bytes(status.bytes_received_today)}",
         ),
+        *(("limit", _limit_text(limit)) for limit in status.traffic_limits),
         *([("reach", reach_text(status))] if status.reach != "unknown" else []),
         *([("router", f"forwards {', '.join(status.mapped)}")] if status.mapped else []),
     ]
+
+
+def _limit_text(limit: LimitStatus) -> str:
+    amounts = f"{format_decimal_bytes(limit.used)} of {format_decimal_bytes(limit.bytes_max)}"
+    return f"{amounts} used; renews in {rough_duration(limit.renews_in_s)} ({escape(limit.setting)})"
 
 
 def reach_text(status: NodeStatus) -> str:

@@ -37,6 +37,8 @@ class _Account:
     was_impaired: bool = False
     """Whether a fault has kept it from taking part since its steps were last merged."""
     waiting_since_s: float | None = None
+    waiting_after: int = 0
+    """The swarm's last merge at that time. A member that catches up adopts earlier ones, which it could not be in."""
     merges_missed: int = 0
 
 
@@ -85,6 +87,7 @@ class LostWork(BaseChecker):
                 account.was_impaired, account.waiting_since_s = True, None
             elif account.waiting_since_s is None and _has_full_interval(node):
                 account.waiting_since_s, account.merges_missed = now_s, 0
+                account.waiting_after = node.mode.merger.head_height
 
     def _adopted(self, machine: MachineView, node: WeightsNode, adoption: Adoption) -> None:
         if machine.weights_node is not node:
@@ -106,7 +109,7 @@ class LostWork(BaseChecker):
         if included or discarded > 0:
             account.waiting_since_s = None
         else:
-            self._left_out(machine, account)
+            self._left_out(machine, account, record)
         if adoption.contributed and discarded <= 0:  # A restarted node also replays its predecessor's merges.
             account.was_impaired = _is_failing(machine, node)
         account.dropped_tokens = dropped_tokens(record.work or ())
@@ -127,8 +130,8 @@ class LostWork(BaseChecker):
             ancestor = self._parents.get(ancestor) if ancestor else None
         return ancestor != account.head
 
-    def _left_out(self, machine: MachineView, account: _Account) -> None:
-        if account.waiting_since_s is not None:
+    def _left_out(self, machine: MachineView, account: _Account, record: MergeRecord) -> None:
+        if account.waiting_since_s is not None and record.height > account.waiting_after:
             account.merges_missed += 1
             waited_s = trio.current_time() - account.waiting_since_s
             if (

@@ -75,7 +75,7 @@ def traffic_rows(
     elif traffic := Traffic.of(spec, trained, _duration_s(spec, overview), config):
         if config.train:
             uplink = [("uplink", _uplink_text(config))] if spec.schedule.preset == "adaptive" else []
-            return [traffic.row(), *uplink, limit]
+            return [traffic.row(), *traffic.budget_rows()[:1], *uplink, limit]
         text = traffic.keeper_text(spec)
     elif overview and overview.bytes_per_day:
         text = f"about {format_bytes(overview.bytes_per_day)} a day each way, at the swarm's present pace"

@@ -16,13 +16,13 @@ from gossamer.node.daemon.context import DaemonContext, LanPeers, open_daemon_co
 from gossamer.node.daemon.monitoring.activity import ACTIVITY
 from gossamer.node.daemon.monitoring.metrics import MetricsPage
 from gossamer.node.daemon.monitoring.metrics_server import serve_metrics
-from gossamer.node.daemon.network.daily_budget import BudgetKeeper
+from gossamer.node.daemon.network.budget_keeper import BudgetKeeper
 from gossamer.node.daemon.node_start import NodeStart
 from gossamer.node.daemon.process.service_manager import ServiceManager
 from gossamer.node.daemon.process.signals import StopSignals
 from gossamer.node.daemon.public_run import public_run
 from gossamer.node.daemon.startup import Startup
-from gossamer.node.home.config import NodeConfig
+from gossamer.node.downloads.meter import HubMeter
 from gossamer.node.home.disk import LocalDisk
 from gossamer.node.home.folder import Home
 from gossamer.node.peers.contact import Contact, LocalPeer
@@ -146,22 +146,14 @@ async def _serve_status(listener: trio.SocketListener, get_status: Callable[[], 
 
 
 async def _load_budget(contact: Contact, context: DaemonContext) -> BudgetKeeper:
-    """Return the daily budget keeper for ``contact``. The caller must run it and then call ``finish``."""
-    file = context.home.day_traffic_file
+    """Return the keeper of the traffic limits for ``contact``. The caller must run it and then call ``finish``."""
     keeper = BudgetKeeper(
         contact,
-        upload_bytes_max=context.config.upload_bytes_per_day_max,
-        download_bytes_max=context.config.download_bytes_per_day_max,
-        disk=LocalDisk(file.parent),
-        path=file.name,
+        config=lambda: context.config,
+        disk=LocalDisk(context.home.state_folder),
         wall_time_s=wall_time_s,
+        meter=HubMeter.of(context.home),
     )
-
-    def set_limits(config: NodeConfig) -> None:
-        keeper.budget.upload_bytes_max = config.upload_bytes_per_day_max
-        keeper.budget.download_bytes_max = config.download_bytes_per_day_max
-
-    context.settings.follow(set_limits)
     await keeper.load()
     return keeper
 

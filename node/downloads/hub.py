@@ -23,6 +23,7 @@ from gossamer.common.errors import GossamerError
 from gossamer.common.formatting import format_bytes
 from gossamer.common.system import shell
 from gossamer.node.downloads.disk_space import warn_if_export_would_not_fit
+from gossamer.node.downloads.meter import count_download, counting_growth
 from gossamer.node.downloads.partial_downloads import without_partial_files
 from gossamer.node.downloads.progress import LOG_EVERY_S, logging_growth
 from gossamer.training.models.definition.extras import INSTALL
@@ -62,7 +63,8 @@ async def find_model(name: str, revision: str | None) -> HubModel:
 async def download(model: HubModel, files: Collection[str]) -> Path:
     """Download those ``files`` of ``model`` that are not cached, and return their folder. Raises HubError."""
     folder = Path()
-    with without_partial_files(cache_folder() / f"models--{model.name.replace('/', '--')}"):
+    cache = cache_folder() / f"models--{model.name.replace('/', '--')}"
+    with without_partial_files(cache), counting_growth(cache / "blobs"):
         for file in sorted(files):
             folder = await _call_hub(model.name, partial(_download, model, file))
     return folder
@@ -186,11 +188,14 @@ def read_range(
         is_whole_file = not start and response.headers.get("Content-Length") == str(size)
         if response.status_code != 206 and not is_whole_file:
             raise _unavailable(name, "it does not support range requests")
-        for chunk in response.iter_raw(READ_BYTES):
-            data += chunk
-            on_progress(len(chunk))
-            if len(data) > size:
-                break
+        try:
+            for chunk in response.iter_raw(READ_BYTES):
+                data += chunk
+                on_progress(len(chunk))
+                if len(data) > size:
+                    break
+        finally:
+            count_download(len(data))
     if len(data) != size:
         raise _unavailable(name, f"it sent {len(data):,} bytes of {file} instead of {size:,}")
     return bytes(data)

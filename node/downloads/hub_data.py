@@ -29,6 +29,7 @@ from gossamer.common.formatting import format_bytes
 from gossamer.common.system import shell
 from gossamer.common.system.files import link_or_copy, replace
 from gossamer.node.downloads.hub_slices import SplitSlice, write_rows
+from gossamer.node.downloads.meter import counting_growth
 from gossamer.node.downloads.partial_downloads import without_partial_files
 from gossamer.node.downloads.progress import logging_growth
 from gossamer.training.models.definition.extras import INSTALL
@@ -157,7 +158,7 @@ def download_files(name: HubName, paths: Sequence[str], size: int) -> list[Path]
         ):
             _check_disk_space(name, _cache_of(name), size, 0)
             log.info("downloading the data set", activity=True, name=name.repository, size=format_bytes(size))
-        with without_partial_files(_cache_of(name)), _logging_download(name, size):
+        with without_partial_files(_cache_of(name)), _downloading(name, size):
             return [Path(huggingface_hub.hf_hub_download(name.repository, path, **options)) for path in paths]
 
 
@@ -180,8 +181,11 @@ def explaining(name: HubName) -> Iterator[None]:
         raise explained(name, error) from error
 
 
-def _logging_download(name: HubName, size: int) -> contextlib.AbstractContextManager[None]:
-    return logging_growth("downloading the data set", _cache_of(name) / "blobs", size)
+@contextlib.contextmanager
+def _downloading(name: HubName, size: int) -> Iterator[None]:
+    blobs = _cache_of(name) / "blobs"
+    with counting_growth(blobs), logging_growth("downloading the data set", blobs, size):
+        yield
 
 
 def _cache_of(name: HubName) -> Path:
@@ -245,7 +249,13 @@ def _download_slice(name: HubName, part: SplitSlice, folder: Path) -> None:
     train = splits[chosen["train"]].decode(False)
     total = declared[chosen["train"]].num_examples if chosen["train"] in declared else 0
     rows = part.of(total or (sum(1 for _ in train) if part.needs_total else sys.maxsize))
-    with _creating(folder) as unfinished:
+    with (
+        _creating(folder) as unfinished,
+        counting_growth(
+            unfinished / "train"
+        ),  # The library does not say how much it downloads for these rows.
+        counting_growth(unfinished / "validation"),
+    ):
         write_rows(islice(train, rows.start, rows.stop), len(rows), unfinished / "train" / "00000.jsonl")
         if "validation" in chosen:
             validation = islice(splits[chosen["validation"]].decode(False), VALIDATION_ROWS_MAX)
@@ -270,7 +280,7 @@ def _download(name: HubName) -> dict[str, Path]:
             size = sum(_sizes(name, commit, [url for urls in files.values() for url in urls]).values())
             _check_disk_space(name, Path(builder.cache_dir), size, converted or size)
             log.info("downloading the data set", activity=True, name=name.repository, size=format_bytes(size))
-        with _logging_download(name, size):
+        with _downloading(name, size):
             builder.download_and_prepare()
     return {
         f"{folder}/{number:05}.arrow": Path(file["filename"])

@@ -26,8 +26,9 @@ from gossamer.node.downloads.hub_data import (
     local_data,
     log_unused,
 )
+from gossamer.node.downloads.meter import HubMeter
 from gossamer.training.data.files.notes import read_note, write_note
-from gossamer.training.data.files.remote import DataUnavailable, RemoteData, RemoteFile
+from gossamer.training.data.files.remote import DataUnavailable, DataWithheld, RemoteData, RemoteFile
 from gossamer.training.data.loading.location import DataLocation
 from gossamer.training.data.parsing.structured_files import format_of
 from gossamer.training.data.shards import documents
@@ -90,6 +91,12 @@ class HubStream(msgspec.Struct, frozen=True):
         return DataLocation(listing, may_shard=True, remote=RemoteData(self.digest, self.files, self._read))
 
     def _read(self, file: str, start: int, size: int) -> bytes:
+        if (meter := HubMeter.current()) and (problem := meter.problem()):
+            raise DataWithheld(
+                f"no more of {self.repository} can be downloaded now",
+                why=problem,
+                fix="wait, or raise that limit in config.toml",
+            )
         for _ in range(ATTEMPTS):
             try:
                 return hub.read_range("dataset", self.repository, self.commit, file, start, size)

@@ -61,13 +61,13 @@ def log_download(doing: str, received: int, total: int, remaining_s: float | Non
 def logging_growth(doing: str, folder: Path, size: int) -> Iterator[None]:
     """Log the progress of a library that downloads ``size`` bytes into ``folder`` during the block."""
     done = threading.Event()
-    before = _folder_bytes(folder)
+    before = folder_bytes(folder)
 
     def watch() -> None:
         time_left = TimeLeft()
         received = 0
         while received < size and not done.wait(LOG_EVERY_S):
-            received = max(0, _folder_bytes(folder) - before)
+            received = max(0, folder_bytes(folder) - before)
             log_download(doing, received, size, time_left.update(size - received, time.perf_counter()))
 
     thread = threading.Thread(target=watch, name="download progress", daemon=True)
@@ -79,7 +79,7 @@ def logging_growth(doing: str, folder: Path, size: int) -> Iterator[None]:
         thread.join(LOG_EVERY_S)
 
 
-def _folder_bytes(folder: Path) -> int:
+def folder_bytes(folder: Path) -> int:
     total = 0
     with contextlib.suppress(OSError):
         for file in folder.iterdir():

@@ -6,6 +6,7 @@ from dataclasses import dataclass
 
 from gossamer.common.formatting import format_bytes
 from gossamer.gossip.merge.rules.blob_sizes import MergeShape
+from gossamer.node.estimates.traffic_budget import TrafficBudget
 from gossamer.node.estimates.write_budget import CHECKPOINT_S_MIN, DAY_S, WriteBudget
 from gossamer.node.estimates.write_sizes import best_merge_writes, checkpoint_writes, merge_writes
 from gossamer.training.spec.run_spec import RunSpec
@@ -26,9 +27,14 @@ def merge_traffic(shape: MergeShape) -> int:
     return (shape.rules.replicas + 1) * shape.merge_bytes
 
 
-def merges_in_run(spec: RunSpec, shape: MergeShape, budget: WriteBudget) -> float:
-    """Return the most merges that the schedule and the budget allow."""
+def merges_in_run(
+    spec: RunSpec, shape: MergeShape, budget: WriteBudget, traffic: TrafficBudget | None
+) -> float:
+    """Return the most merges that the schedule and the budgets for writes and traffic allow."""
     interval_s = budget.merge_interval_s(merge_writes(shape)) if paces_merges_by_writes(spec) else 0.0
+    if traffic and budget.run_s:
+        rate = traffic.merge_bytes_per_s(budget.run_s, spec.train.steps / budget.run_s)
+        interval_s = max(interval_s, 2 * merge_traffic(shape) / rate)
     return min(shape.rules.points, budget.run_s / interval_s) if interval_s else shape.rules.points
 
 
@@ -38,11 +44,16 @@ class DailyCosts:
     written: int
 
     @classmethod
-    def of(cls, spec: RunSpec, shape: MergeShape, budget: WriteBudget) -> DailyCosts | None:
+    def of(
+        cls, spec: RunSpec, shape: MergeShape, budget: WriteBudget, traffic: TrafficBudget | None
+    ) -> DailyCosts | None:
         """Return None unless the run is known to last longer than a day."""
         if spec.is_custom or budget.run_s <= DAY_S:
             return None
-        merges, weights = merges_in_run(spec, shape, budget) * DAY_S / budget.run_s, sum(shape.weights)
+        merges, weights = (
+            merges_in_run(spec, shape, budget, traffic) * DAY_S / budget.run_s,
+            sum(shape.weights),
+        )
         is_whitened = isinstance(spec.optimizer, WhitenedSpec)
         per_value = WHITENED_BYTES_PER_VALUE if is_whitened else CHECKPOINT_BYTES_PER_VALUE
         checkpoint = checkpoint_writes(per_value * weights // 4, weights)

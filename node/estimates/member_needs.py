@@ -4,9 +4,10 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from gossamer.common.formatting import format_bytes
+from gossamer.common.formatting import format_bytes, format_decimal_bytes
 from gossamer.node.estimates.storage_needs import disk_needed
 from gossamer.node.home.config import NodeConfig
+from gossamer.node.home.traffic_count import LIMITS
 from gossamer.training.spec.run_spec import RunSpec
 
 FP32_BYTES = 4
@@ -64,6 +65,11 @@ def resources_text(gpu_memory: int | None, ram: int | None, disk: int) -> str:
 
 
 def traffic_limit_text(config: NodeConfig) -> str:
-    limits = {"upload": config.upload_bytes_per_day_max, "download": config.download_bytes_per_day_max}
-    chosen = [f"your daily {name} limit is {format_bytes(limit)}" for name, limit in limits.items() if limit]
-    return ", and ".join(chosen) or ("none; set upload_bytes_per_day_max and download_bytes_per_day_max")
+    chosen = [
+        f"{format_decimal_bytes(size)} {limit.verb} a {limit.period}"
+        for limit in LIMITS
+        if (size := getattr(config, limit.setting))
+    ]
+    if chosen:
+        return f"your settings allow {', and '.join(chosen)}"
+    return "none of your own; to set one, add traffic_bytes_per_month_max to config.toml"

@@ -38,6 +38,7 @@ SMALL_DATA_EPOCHS = 4.0
 
 UPLINK_SHARE = 0.7
 DISK_BYTES_MIN = 64 << 20
+_MONTHLY = "0 means unlimited. When it is reached, the node disconnects until the next billing day."
 
 MeasuredLoss = Literal["start", "own", "merged", "curve"]
 
@@ -248,6 +249,23 @@ class NodeConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
             ge=0,
         ),
     ] = 0
+    upload_bytes_per_month_max: Annotated[
+        int, _about(f"Upload limit in bytes per month; {_MONTHLY}", ge=0)
+    ] = 0
+    download_bytes_per_month_max: Annotated[
+        int, _about(f"Download limit in bytes per month; {_MONTHLY}", ge=0)
+    ] = 0
+    traffic_bytes_per_month_max: Annotated[
+        int, _about(f"Limit on uploads and downloads together, in bytes per month; {_MONTHLY}", ge=0)
+    ] = 0
+    billing_day: Annotated[
+        int,
+        _about(
+            "The day of the month on which the monthly limits renew, at 00:00 UTC. A shorter month uses its last day.",
+            ge=1,
+            le=31,
+        ),
+    ] = 1
     relay_bytes_per_s_max: Annotated[
         int,
         _about(
@@ -414,6 +432,10 @@ LIVE_SETTINGS = (
     "download_bytes_per_s_max",
     "upload_bytes_per_day_max",
     "download_bytes_per_day_max",
+    "upload_bytes_per_month_max",
+    "download_bytes_per_month_max",
+    "traffic_bytes_per_month_max",
+    "billing_day",
 )
 """The settings that apply while a node runs. ``DaemonContext.config`` and the field of the same name in
 ``Node.options`` follow them, so code that reads either at each use needs nothing else.

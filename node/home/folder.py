@@ -25,6 +25,7 @@ from gossamer.common.system.access import create_private_folder, permission_fix
 SOCKET_PATH_BYTES_MAX = 100
 """Unix socket paths are limited to 104 bytes on macOS and 108 on Linux, including the terminating zero."""
 SHORT_FOLDER = Path("/tmp")  # noqa: S108 - TMPDIR and XDG_RUNTIME_DIR differ between a login, cron and sudo
+DAY_TRAFFIC_FILE, EARLIER_TRAFFIC_FILE = "day_traffic.json", "earlier_traffic.json"
 SPEC_FILE = "spec.cbor"
 BASE_FOLDER = "base"
 _FULL = (errno.ENOSPC, errno.EDQUOT)
@@ -88,10 +89,6 @@ class Home:
     def lock_file(self) -> Path:
         """Locked by the running daemon. Contains its process id."""
         return self.state_folder / "node.lock"
-
-    @property
-    def day_traffic_file(self) -> Path:
-        return self.state_folder / "day_traffic.json"
 
     @property
     def control_socket(self) -> Path:

@@ -13,7 +13,7 @@ from collections import Counter
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from dataclasses import dataclass
 from functools import partial
-from typing import NamedTuple, Protocol
+from typing import Protocol
 
 import trio
 
@@ -41,6 +41,7 @@ from gossamer.gossip.membership.swarm import Swarm
 from gossamer.gossip.messages import GossipMessage
 from gossamer.gossip.reputation import PeerReputation
 from gossamer.gossip.stewards.stewardship import Stewardship
+from gossamer.node.home.traffic_count import Allowance, DayTraffic
 from gossamer.node.peers.heartbeat_fields import is_allowed_in
 from gossamer.node.runtime import ContactOptions
 from gossamer.p2p.identity.advert import ABOUT_CHARS_MAX, ADDRESSES_MAX, Advert, AdvertClaim, sign_advert
@@ -78,13 +79,6 @@ class Membership:
     say_goodbye: Callable[[], Awaitable[None]] | None = None
     """Awaited before a pause disconnects the neighbours."""
     on_resume: Callable[[], None] = lambda: None
-
-
-class Allowance(NamedTuple):
-    """The bytes that a node may still send, and receive, in the given time."""
-
-    bytes: float
-    seconds: float
 
 
 class Contact:
@@ -159,11 +153,10 @@ class Contact:
         self.began_s = trio.current_time()
         self._in_touch_s = self.began_s
         """When a member last connected or disconnected."""
-        self.bytes_sent_today = 0
-        """Since 00:00 UTC, including earlier processes. Updated by ``node.daemon.network.daily_budget``."""
-        self.bytes_received_today = 0
-        self.allowance: Allowance | None = None
-        """What is left of the daily data budget; None if there is no budget."""
+        self.today = self.month = DayTraffic()
+        """The home's traffic, including earlier processes. ``node.daemon.network.budget_keeper`` updates it."""
+        self.allowances: Sequence[Allowance] = ()
+        """One for each traffic limit that is set."""
 
     async def load(self) -> None:
         await self.book.load()

@@ -28,7 +28,7 @@ from gossamer.node.planning.data_files import (
 from gossamer.node.planning.length import Doing, find_local_model, plan_length
 from gossamer.node.planning.plan import RunPlan
 from gossamer.node.planning.remaining_run import remaining_spec, with_reading_of
-from gossamer.node.planning.request import RunRequest, with_context
+from gossamer.node.planning.request import RunRequest, with_context, with_traffic_budget
 from gossamer.node.planning.shared_data import DataToShare, stored_location, with_shared_data
 from gossamer.node.planning.text_checks import text_warnings
 from gossamer.node.runs.past_runs import PastRun, has_model
@@ -114,7 +114,14 @@ def plan_continued_run(
     spec = with_continued_rate(length.spec, home, past)
     if (has_same_data or _shares_same_files(past.spec, spec)) and _has_same_sequences(past.spec, spec):
         spec = with_reading_of(past, spec)
+    spec = _with_budget(spec, past.spec, request)
     return RunPlan(dataclasses.replace(length, spec=spec), context=context, warnings=warnings)
+
+
+def _with_budget(spec: RunSpec, earlier: RunSpec, request: RunRequest) -> RunSpec:
+    """A run keeps its budget, or its lack of one, unless its recipe had no budgets."""
+    is_kept = request.traffic is None and earlier.rules.has_traffic_budgets
+    return spec if is_kept else with_traffic_budget(spec, request.traffic)
 
 
 def _is_own_data_of(home: Home, past: PastRun, data: Path | None) -> bool:
@@ -188,7 +195,7 @@ def plan_remaining_run(
     home: Home, past: StoredRun, request: RunRequest, config: NodeConfig, doing: Doing
 ) -> RunPlan:
     """Plan the rest of ``past``. Raises GossamerError."""
-    spec = remaining_spec(past, request)
+    spec = _with_budget(remaining_spec(past, request), past.spec, request)
     if request.data is not None:
         resolve_data_path(spec, request.data, {})
     location = (

@@ -8,7 +8,6 @@ from pathlib import Path
 
 import msgspec
 
-from gossamer.node.estimates.traffic import Traffic
 from gossamer.node.home.config import NodeConfig
 from gossamer.node.planning.data_files import (
     DataSummary,
@@ -31,7 +30,7 @@ from gossamer.node.planning.mixture import with_mixture
 from gossamer.node.planning.model_sizes import faster_model
 from gossamer.node.planning.plan import DataFacts, RunPlan
 from gossamer.node.planning.pretraining import fit_pretraining, teaching_facts
-from gossamer.node.planning.request import STEPS_MAX, RunRequest
+from gossamer.node.planning.request import STEPS_MAX, RunRequest, with_traffic_budget
 from gossamer.node.planning.shared_data import DataToShare
 from gossamer.node.planning.shared_machine import check_room
 from gossamer.node.planning.step_time import LocalModel
@@ -49,11 +48,12 @@ STEPS_MIN = 20
 def plan_run(request: RunRequest, config: NodeConfig, doing: Doing) -> RunPlan:
     """Read the data, fit a spec to it and to this machine, and choose the length. Raises GossamerError."""
     plan = _plan_job(request, config, doing)
-    if request.learning_rate is None:
-        return plan
-    optimizer = with_learning_rate(plan.spec.optimizer, request.learning_rate)
-    spec = msgspec.structs.replace(plan.spec, optimizer=optimizer)
-    return replace(plan, length=replace(plan.length, spec=spec))
+    spec = with_traffic_budget(plan.spec, request.traffic)
+    if request.learning_rate is not None:
+        spec = msgspec.structs.replace(
+            spec, optimizer=with_learning_rate(spec.optimizer, request.learning_rate)
+        )
+    return plan.with_spec(spec, config, public=request.public)
 
 
 def _plan_job(request: RunRequest, config: NodeConfig, doing: Doing) -> RunPlan:
@@ -84,17 +84,7 @@ def _plan_job(request: RunRequest, config: NodeConfig, doing: Doing) -> RunPlan:
         plan_model = _plan_pretraining if tune.pretraining else _plan_fine_tune
         plan = plan_model(tune, request, location, data, config, doing)
         plan = replace(plan, warnings=text_warnings(plan.spec, tune.model.pretrained, data))
-    trained = plan.model.trained if plan.model else plan.spec.model.parameters
-    return replace(
-        plan,
-        data=DataFacts(data.source, data.description) if data else None,
-        traffic=Traffic.of(
-            defaults.for_strangers(plan.spec) if request.public else plan.spec,
-            trained,
-            plan.length.duration_s,
-            config,
-        ),
-    )
+    return replace(plan, data=DataFacts(data.source, data.description) if data else None)
 
 
 def _builtin_length(

@@ -2,17 +2,19 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 
 from gossamer.node.estimates.member_needs import MemberNeeds
 from gossamer.node.estimates.traffic import Traffic
+from gossamer.node.home.config import NodeConfig
 from gossamer.node.planning.context import ContextPlan
 from gossamer.node.planning.length import Length
 from gossamer.node.planning.model_sizes import FasterModel
 from gossamer.node.planning.step_size import Sizing
 from gossamer.node.planning.text_checks import PlanWarning
 from gossamer.training.devices.unused_gpu import UnusedGpu
+from gossamer.training.spec.defaults import for_strangers
 from gossamer.training.spec.run_spec import RunSpec
 
 
@@ -72,3 +74,15 @@ class RunPlan:
     @property
     def spec(self) -> RunSpec:
         return self.length.spec
+
+    def with_spec(self, spec: RunSpec, config: NodeConfig, *, public: bool) -> RunPlan:
+        """Return the plan with its final ``spec``, and with the traffic that follows from it."""
+        model = self.model
+        traffic = Traffic.of(
+            for_strangers(spec) if public else spec,
+            model.trained if model else spec.model.parameters,
+            self.length.duration_s,
+            config,
+            parameters=model.parameters if model else 0,
+        )
+        return replace(self, length=replace(self.length, spec=spec), traffic=traffic)

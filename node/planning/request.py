@@ -6,6 +6,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Literal
 
+from msgspec import UNSET
 from msgspec.structs import replace
 
 from gossamer.common.errors import UsageError
@@ -17,6 +18,9 @@ if TYPE_CHECKING:
 
 STEPS_MAX = 100_000_000
 """The limit of ``train.steps``."""
+
+TRAFFIC_BYTES = 400 * 10**9
+"""The default traffic budget: a third of a common monthly allowance."""
 
 Hardware = Literal["cpu", "gpu"]
 
@@ -80,6 +84,8 @@ class RunRequest:
     """The parameters of a model from scratch, which then takes only the tokenizer of ``model``."""
     rank: int | None = None
     learning_rate: float | None = None
+    traffic: int | None = None
+    """The run's traffic budget in bytes, or 0 for none. None selects the default."""
     one_byte: bool = False
     public: bool = False
     stewards: tuple[str, ...] = ()
@@ -119,6 +125,8 @@ class RunRequest:
             )
         if self.length.patience:
             raise UsageError("--one-byte does not support early stopping: leave out --patience")
+        if self.traffic:
+            raise UsageError("--one-byte sends too little to need a budget: leave out --traffic")
         if self.learning_rate:
             raise UsageError("--one-byte calibrates its own steps: leave out --learning-rate")
         if self.rank and self.rank > ONE_BYTE_RANK_MAX:
@@ -145,6 +153,16 @@ class RunRequest:
         }.items():
             if is_given:
                 raise UsageError(f"{flag} trains all weights: leave out {other}")
+
+
+def with_traffic_budget(spec: RunSpec, asked: int | None) -> RunSpec:
+    """Return ``spec`` with the budget that was ``asked`` for, or else with the default. Raises UsageError."""
+    if spec.one_byte or spec.schedule.preset != "adaptive" or not spec.rules.has_traffic_budgets:
+        if asked:
+            raise UsageError("--traffic needs a run that merges with the adaptive schedule: leave it out")
+        return spec
+    budget = TRAFFIC_BYTES if asked is None else asked or UNSET
+    return replace(spec, schedule=replace(spec.schedule, traffic_bytes_max=budget))
 
 
 def with_context(spec: RunSpec, context: int) -> RunSpec:

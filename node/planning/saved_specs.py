@@ -96,6 +96,7 @@ def given_options(request: RunRequest) -> dict[str, str]:
         or None,
         "--public": "" if request.public else None,
         "--steward": sorted(request.stewards) or None,
+        "--traffic": request.traffic,
         "--steps": length.steps,
         "--epochs": length.epochs,
         "--for": length.time_s and f"{length.time_s / 60:.6f}m",

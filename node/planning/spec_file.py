@@ -78,6 +78,7 @@ ABOUT_KEYS = {
     "recipe": "selects the defaults of all keys that this file omits.",
     "stewards": "the peer ids of those who may end the run, roll it back or block a member (gossamer keys show).",
     "slowdown_max": "how many times as long the run may take to wait for a slow member with its own data.",
+    "traffic_bytes_max": "what a member may send and receive together in 30 days. Remove it to lift the budget.",
     "patience": "stop early once the held-out loss has risen and has not improved for this many steps.",
 }
 """The comment above a key, wherever it is written."""

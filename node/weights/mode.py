@@ -538,7 +538,9 @@ class WeightsMode:
         """Tell every member of a long run what it costs, after two rotations, when the swarm's speed is known."""
         self._merges_settled += 1
         if self._merges_settled == 2 * self.shape.rotation and (
-            costs := DailyCosts.of(self.node.spec, self.shape, self.node.write_budget)
+            costs := DailyCosts.of(
+                self.node.spec, self.shape, self.node.write_budget, self.node.traffic_budget
+            )
         ):
             log.info("daily costs", sent=costs.sent, written=costs.written, brief=[("per day", str(costs))])
 

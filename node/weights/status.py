@@ -91,6 +91,7 @@ def list_problems(mode: WeightsMode, learning_problem: str, left_out_advice: str
         mode.pace.speed_limit.problem if isinstance(mode.pace, AdaptivePace) else "",
         mode.slow_merges.problem,
         mode.slow_link.problem,
+        mode.pace.problem,
         _left_out_problem(mode.merge_host.progress.merges_missed, left_out_advice),
         mode.merger.member.problem or mode.merges.waiting or mode.merger.warning,
         mode.merges.problem,

@@ -86,6 +86,8 @@ class RecipeRules:
     decides_forks_by_heads: bool = True
     """The heads of two branches decide which side combines them, and strangers combine branches too."""
     paces_merges_by_writes: bool = True
+    has_traffic_budgets: bool = True
+    """The planner gives a run a traffic budget."""
     fits_merges_to_length: bool = True
     """A run may have any number of merge points, and their default interval grows with its length."""
     finishes_on_request: bool = True
@@ -108,7 +110,7 @@ class RecipeRules:
 
 
 _SIXTH = RecipeRules()
-_FIFTH = replace(_SIXTH)  # They differ only in their keys.
+_FIFTH = replace(_SIXTH, has_traffic_budgets=False)
 _FOURTH = replace(
     _FIFTH,
     draws_portably=False,

@@ -353,6 +353,7 @@ class RunSpec(Section, frozen=True):
             Feature("model.lora.train_rows", 6, bool(lora and lora.train_rows)),
             Feature("data.measure_forgetting", 6, self.measures_forgetting),
             Feature("stewards", 6, bool(self.stewards)),
+            Feature("schedule.traffic_bytes_max", 6, bool(self.schedule.traffic_bytes_max)),
         ]
 
     def _check_data(self) -> None:

@@ -23,6 +23,7 @@ SLOWDOWN_MAX = 10_000
 PHASE_MERGES_MAX = 10_000
 """Limit on the merges in one phase of the schedule."""
 
+TRAFFIC_BYTES_MIN, TRAFFIC_BYTES_MAX = 10**6, 10**15
 HELD_OUT_BYTES_MAX, HELD_OUT_SHARE_MAX = 16 << 20, 0.5
 
 MixingRuleName = Literal["mean", "variance_corrected"]
@@ -345,8 +346,15 @@ class ScheduleSpec(Section, frozen=True):
     """
     phases: Annotated[tuple[PhaseSpec, ...], Meta(max_length=16)] = ()
     """The phases of a custom schedule, in order. Required with `preset = "custom"` and not allowed otherwise."""
+    traffic_bytes_max: Annotated[int, Meta(ge=TRAFFIC_BYTES_MIN, le=TRAFFIC_BYTES_MAX)] | UnsetType = UNSET
+    """The run's traffic budget: the bytes that a member may send and receive together in any 30 days, including its
+    first download. Merges become less frequent only if the run would need more. Without it, there is no budget.
+    `train new` sets 400 GB, or the value of `--traffic`. It needs `preset = "adaptive"` and recipe 6 or later.
+    """
 
     def __post_init__(self) -> None:
+        if self.traffic_bytes_max and self.preset != "adaptive":
+            raise ValueError('traffic_bytes_max needs preset = "adaptive": remove it')
         if bool(self.phases) != (self.preset == "custom"):
             raise ValueError('phases and preset = "custom" require each other: set both or neither')
         ends = [phase.until for phase in self.phases]

@@ -40,6 +40,7 @@ DEFAULT_CASES = (
     "shifts-age9-public",
     "pause-age2-away200",
     "finish-age2",
+    "limit-members3-age1",
     "slow-members3",
     "relayed-members2",
     "join-up5",

@@ -47,6 +47,10 @@ WORDS = {
     "quotaN": "a blob quota of N bytes per value instead of the automatic one",
     "waitN": "wait N minutes for a member, even if that is past the limit",
     "partitionsN": f"at most N partitions instead of {PARTITIONS}; the real model has 128, which is slow to simulate",
+    "budgetN": "the run has a traffic budget of N GB",
+    "hoursN": "the run lasts N hours, however many members it has",
+    "watchN": "simulate only the first N minutes of those hours",
+    "slowdownN": "steps take N times as long",
     "public": "the spec with --public",
     "trainer": "in a crash, only the trainer dies",
     "old": "its checkpoint is older than a rotation, instead of just before its contribution",
@@ -70,6 +74,10 @@ class Case:
     quota: int = 0
     wait: int = 0
     partitions: int = PARTITIONS
+    budget: float = 0
+    hours: int = 0
+    watch: int = 0
+    slowdown: int = 1
     public: bool = False
     trainer: bool = False
     old: bool = False
@@ -125,9 +133,13 @@ class Case:
         if self.shards:
             spec = replace(spec, outer=replace(spec.outer, shards=self.shards if self.shards > 1 else UNSET))
         steps = TOKENS_PER_VALUE * self.values // _tokens_per_step(spec)
+        shared = replace(ONE_EPOCH, swarm_epochs_max=4.0)
+        if self.hours:
+            steps, shared = round(3600 * self.hours / self._step_s(spec)), replace(ONE_EPOCH, epochs=UNSET)
         spec = replace(
             spec,
-            data=replace(spec.data, shared=replace(ONE_EPOCH, swarm_epochs_max=4.0)),
+            schedule=replace(spec.schedule, traffic_bytes_max=round(self.budget * 1e9) or UNSET),
+            data=replace(spec.data, shared=shared),
             train=replace(spec.train, steps=steps),
             exchange=replace(spec.exchange, every_steps=merge_steps(steps, spec.model_shards)),
         )
@@ -135,7 +147,10 @@ class Case:
 
     @property
     def step_s(self) -> float:
-        return _tokens_per_step(self.spec) / TOKENS_PER_S * self.size / MILLIONS
+        return self._step_s(self.spec)
+
+    def _step_s(self, spec: RunSpec) -> float:
+        return self.slowdown * _tokens_per_step(spec) / TOKENS_PER_S * self.size / MILLIONS
 
     def upload_s(self, bytes_per_value: float) -> float:
         return bytes_per_value * self.values / (self.up * MBIT)

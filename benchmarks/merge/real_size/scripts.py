@@ -13,6 +13,7 @@ from benchmarks.merge.real_size.cases import MILLIONS, STATE_BYTES_PER_VALUE, UP
 from benchmarks.merge.real_size.costs import costs
 from benchmarks.merge.real_size.crash import crash
 from benchmarks.merge.real_size.swarm import SETUP_TIMEOUT_S, Swarm, node_of, until
+from benchmarks.merge.real_size.traffic import budget, limit
 from benchmarks.merge.stand_in import MBIT
 from gossamer.netsim.world.network import Route
 from gossamer.netsim.world.world import SimMachine
@@ -265,6 +266,8 @@ SCRIPTS = {
         handover,
         shifts,
         finish,
+        limit,
+        budget,
     )
 }
 

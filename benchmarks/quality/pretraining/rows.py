@@ -45,7 +45,8 @@ class _AsTimed:
 def stored_cycle(swarm: Swarm, spec: RunSpec, file: Path) -> Cycle:
     """Look the cycle up in ``file``, or else measure and store it."""
     conditions = swarm, spec.train, spec.exchange, spec.merge, spec.outer.wire, spec.model_shards
-    key = blake3(repr(conditions).encode()).hexdigest()
+    budget = [spec.schedule] if spec.schedule.traffic_bytes_max else []
+    key = blake3(repr((*conditions, *budget)).encode()).hexdigest()
     store = ResultStore(file, _StoredCycle)
     if (stored := store.get(key)) is None:
         print(f"timing the merges of {len(swarm.members)} nodes", file=sys.stderr, flush=True)
@@ -130,6 +131,13 @@ _CROWD = (Member(1, 50), Member(1, 20), Member(2, 5), Member(3, 30), Member(6, 1
 _CHECKED = Row(Swarm((Member(up_mbit=5),) * 8, millions=70, alone_s=ALONE_S / 16), times_tiny_steps=True)
 """Its model is smaller and its run shorter, so that whole nodes need minutes."""
 
+
+def _for_a_week(swarm: Swarm, millions: int, budget_gb: float = 0.0) -> Row:
+    """Return ``swarm`` with a model that takes it about a week."""
+    alone_s = ALONE_S * (millions / swarm.millions) ** 2
+    return Row(replace(swarm, millions=millions, alone_s=alone_s, budget_gb=budget_gb))
+
+
 ROWS = {
     "two": Row(Swarm((Member(),) * 2)),
     "four": Row(_FOUR),
@@ -138,6 +146,11 @@ ROWS = {
     "public": Row(replace(_SIXTEEN, is_public=True)),
     "crowd": Row(Swarm(_CROWD, latency_s=0.05, visit_s=4 * 3600.0)),
     "limited": Row(replace(_FOUR, bytes_per_day=40e9)),
+    "four-budget": Row(replace(_FOUR, budget_gb=400)),
+    "week-four": _for_a_week(_FOUR, 1100),
+    "week-four-budget": _for_a_week(_FOUR, 1100, budget_gb=400),
+    "week-sixteen": _for_a_week(_SIXTEEN, 1750),
+    "week-sixteen-budget": _for_a_week(_SIXTEEN, 1750, budget_gb=400),
     "wide": Row(_SIXTEEN, WIDE),
     "own-data": Row(_FOUR, has_own_data=True),
     "rare-merges": Row(replace(_CHECKED.swarm, alone_s=ALONE_S / 64), times_tiny_steps=True),

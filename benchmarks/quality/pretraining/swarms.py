@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import cache
 
 from msgspec import UNSET
@@ -44,6 +44,8 @@ class Swarm:
     """The time after which a member leaves and another joins, or 0 if all stay."""
     bytes_per_day: float = 0.0
     """Each member's limit on its uploads and on its downloads, or 0."""
+    budget_gb: float = field(default=0.0, repr=False)
+    """The run's traffic budget, or 0. Stored results identify it by the spec."""
     millions: int = MILLIONS
     """The size of the real model."""
     alone_s: float = ALONE_S
@@ -54,7 +56,7 @@ class Swarm:
         return sum(1 / member.slowdown for member in self.members)
 
     def real_spec(self) -> RunSpec:
-        return self._with_rules(Case("join", size=self.millions).spec)
+        return self._with_rules(Case("join", size=self.millions, budget=self.budget_gb).spec)
 
     def tiny_spec(
         self, seed: int, changes: Sequence[str] = (), *, model: Llama = TINY, is_continued: bool = False
@@ -93,6 +95,7 @@ def written_spec(model: Llama, *, is_continued: bool) -> RunSpec:
         from_scratch=not is_continued,
         share_data=True,
         sized_for="gpu",
+        traffic=0,
     )
     spec = plan_run(request, NodeConfig(device="cpu"), lambda _: None).spec
     return replace(spec, data=replace(spec.data, held_out_bytes=HELD_OUT_BYTES))

@@ -31,8 +31,7 @@ from gossamer.netsim.world.network import LinkModel, open_sim_network
 from gossamer.netsim.world.patching import replace_method
 from gossamer.netsim.world.world import SimMachine, World
 from gossamer.node.costs import Costs
-from gossamer.node.daemon.network.daily_budget import DAY_S, WARN_SHARE
-from gossamer.node.peers.contact import Allowance
+from gossamer.node.home.traffic_count import DAY_S, LIMITS, Allowance
 from gossamer.training.outer.state import merge_partitions
 from gossamer.training.spec.run_spec import RunSpec, run_id
 
@@ -183,7 +182,10 @@ class _Recorder:
         self._member_of[machine.peer] = member
         self._nodes.append(node := node_of(machine))
         if self._swarm.bytes_per_day:
-            node.contact.allowance = Allowance(WARN_SHARE * self._swarm.bytes_per_day, DAY_S)
+            daily = [limit for limit in LIMITS if limit.period == "day"]
+            node.contact.allowances = [
+                Allowance(each, int(self._swarm.bytes_per_day), 0, DAY_S) for each in daily
+            ]
         self._watch(node.mode.merge_host, member)
 
     def _watch(self, host: Any, member: int) -> None:

@@ -21,7 +21,7 @@ from gossamer.node.daemon.control.invites import (
 from gossamer.node.daemon.control.socket import MakeAdvert, MakeInvite
 from gossamer.node.peers.contact import Contact
 from gossamer.node.peers.stewards import status_of
-from gossamer.node.status import EMPTY_STATUS, NodeStatus, PeerStatus
+from gossamer.node.status import EMPTY_STATUS, LimitStatus, NodeStatus, PeerStatus
 from gossamer.p2p.identity.invite import Invite
 from gossamer.p2p.identity.swarm_key import SwarmKey
 from gossamer.training.spec.models import describe_model
@@ -48,8 +48,16 @@ def describe_contact(contact: Contact, name: str) -> NodeStatus:
         steps_total=0 if contact.spec.is_custom else contact.spec.train.steps,
         bytes_sent=traffic.bytes_sent,
         bytes_received=traffic.bytes_received,
-        bytes_sent_today=contact.bytes_sent_today,
-        bytes_received_today=contact.bytes_received_today,
+        bytes_sent_today=contact.today.bytes_sent,
+        bytes_received_today=contact.today.bytes_received,
+        bytes_sent_this_month=contact.month.bytes_sent,
+        bytes_received_this_month=contact.month.bytes_received,
+        traffic_limits=[
+            LimitStatus(
+                setting=each.limit.setting, bytes_max=each.bytes_max, used=each.used, renews_in_s=each.seconds
+            )
+            for each in contact.allowances
+        ],
         blocked={str(peer): reason for peer, reason in contact.reputation.block_list.items()},
         stewards=status_of(contact.stewardship),
         refusals=contact.refusals(),

@@ -166,8 +166,7 @@ class ClosingMerges:
 
     def _affordable(self) -> Precision:
         payload = self._payload(Precision.EXACT)
-        allowance = self._node.contact.allowance
-        if allowance is not None and payload > allowance.bytes / 2:
+        if any(payload > allowance.for_merges / 2 for allowance in self._node.contact.allowances):
             return Precision.FINE
         is_quick = payload <= EXACT_BYTES or self._transfer_s(Precision.EXACT) <= self._limit_s()
         return Precision.EXACT if is_quick else Precision.FINE

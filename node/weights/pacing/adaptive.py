@@ -27,7 +27,6 @@ from gossamer.gossip.merge.merger import Merger
 from gossamer.gossip.merge.rules.blob_sizes import MergeShape, Precision
 from gossamer.node.mode import Mode
 from gossamer.node.node import Node
-from gossamer.node.peers.contact import Allowance
 from gossamer.node.progress.data_sharing import readings_of
 from gossamer.node.status import PaceStatus
 from gossamer.node.trainer.handle import TrainerHandle
@@ -45,6 +44,7 @@ from gossamer.node.weights.pacing.intervals import (
     step_parts,
 )
 from gossamer.node.weights.pacing.newcomers import Uplinks
+from gossamer.node.weights.pacing.own_limits import OwnLimits
 from gossamer.node.weights.pacing.pace import IDLE_WAIT_S, AdoptedMerges
 from gossamer.node.weights.pacing.pauses import (
     are_all_voters_idle,
@@ -57,6 +57,7 @@ from gossamer.node.weights.pacing.schedule import Finished, MemberProgress, Node
 from gossamer.node.weights.pacing.shares import SharePace
 from gossamer.node.weights.pacing.speed_limit import SpeedLimit
 from gossamer.node.weights.pacing.stored_shares import StoredShares
+from gossamer.node.weights.pacing.traffic_pace import TrafficPace
 from gossamer.p2p.transport import PeerId
 
 POLL_S_MIN, POLL_S_MAX = 0.02, 1.0
@@ -94,6 +95,10 @@ class AdaptivePace:
         self._disk = DiskPace(node.spec, shape, node.write_budget)
         self.speed_limit = SpeedLimit(node.spec, node.contact.stewardship, schedule)
         self._chain: MergeChain | None = None
+        self._run_budget = TrafficPace(node.traffic_budget)
+        self._limits = OwnLimits(shape)
+        self._left_s: float | None = None
+        """The time until the run ends, as of the last poll."""
         self._delay_warnings = DelayWarnings(self._name_of)
         self.epoch_limit: EpochLimit | ReportedEpochs | None = None
         self._paced_s = -math.inf
@@ -201,15 +206,19 @@ class AdaptivePace:
             self._trainer.step + self._skipped, self._schedule.steps_total, self._node.steps_per_s
         )
 
-    def _own_interval(self) -> Interval:
+    def _own_interval(self, *, within_limits: bool = True) -> Interval:
         members = count_merging(self._node)
         uplinks = self._uplinks()
         own = own_interval(
             self._traffic(members, uplinks),
             upload_bytes_per_s=self._uplink(),
-            allowance=self._allowance(members),
-            disk_s=self._disk.requested_s,
-            run_s=self.shares.seconds_left or self._own_progress().eta_s(1.0),
+            allowances=self._contact.allowances if within_limits else (),
+            run_s=self.shares.seconds_left or self._left_s or self._own_progress().eta_s(1.0),
+            closing_bytes=self._closing_bytes(members),
+            requested=(
+                Interval(self._disk.requested_s, "disk"),
+                Interval(self._run_budget.requested_s, "run_budget"),
+            ),
         )
         if uplinks.seeded_share(self._shape) and self._contact.members.is_established(self._contact.local):
             # Its own traffic is then too little to distinguish slow newcomers from ordinary ones.
@@ -255,13 +264,10 @@ class AdaptivePace:
         voters = sum(map(self._contact.members.is_established, self._contact.swarm.alive()))
         return max(1, min(voters, members) - (self._slow_count if self._shape.rules.spares_slow_links else 0))
 
-    def _allowance(self, members: int) -> Allowance | None:
-        """Return the data budget, less what a closing merge needs."""
-        allowance = self._contact.allowance
-        if allowance is None or not self._shape.closing:
-            return allowance
-        closing = MergeTraffic.of(self._shape, members=members, precision=Precision.FINE)
-        return allowance._replace(bytes=max(0.0, allowance.bytes - closing.payload))
+    def _closing_bytes(self, members: int) -> float:
+        if not (self._contact.allowances and self._shape.closing):
+            return 0.0
+        return MergeTraffic.of(self._shape, members=members, precision=Precision.FINE).payload
 
     def heartbeat(self, beat: Heartbeat) -> Heartbeat:
         pace = MergePace(interval_s=self._own_interval().seconds, steps_skipped=self._steps_skipped())
@@ -270,9 +276,11 @@ class AdaptivePace:
         return replace(beat, pace=pace)
 
     def usual_interval_s(self) -> float:
-        swarm = self.swarm()
-        speed = swarm.progress.steps_per_s
-        return max(swarm.interval_s, self._every_steps / speed) if speed else 0.0
+        return _usual_s(self.swarm(), self._every_steps)
+
+    @property
+    def problem(self) -> str:
+        return self._limits.problem
 
     def status(self) -> PaceStatus:
         swarm, own = self.swarm(), self._own_interval()
@@ -301,6 +309,7 @@ class AdaptivePace:
             self._disk.follow(
                 swarm, self._owners(len({*self._contact.swarm.alive()} - paused_members(self._node)))
             )
+            self._follow_traffic(swarm)
             self._delay_warnings.update(self.shares.delays)
             self._slow_count = sum(map(self._contact.members.is_established, swarm.slow))
             if (last := merges.last) is not None and last.contributed and len(last.contributors) > 1:
@@ -308,6 +317,7 @@ class AdaptivePace:
             self._limit_speed(swarm, merger, is_new=last is not None and last.height != self._adopted_height)
             if last is not None and last.height != self._adopted_height:
                 self._disk.merged(trio.current_time() - self._adopted_s)
+                self._limits.merged(last.height, trio.current_time())
                 self._adopted_height, self._adopted_s = last.height, trio.current_time()
             wait_s = self._wait_s(swarm, merger, merges)
             if wait_s <= 0 or merger.step.has_contributed:
@@ -330,6 +340,28 @@ class AdaptivePace:
         self.speed_limit.renew(
             self._node.steps_per_s, from_point=self._near_point(swarm) if is_current else None
         )
+
+    def _follow_traffic(self, swarm: SwarmPace) -> None:
+        """Compare the traffic with the node's own limits and with the run's budget."""
+        members = count_merging(self._node)
+        is_over = self._schedule.is_final(self._schedule.points_passed)
+        self._left_s = 0.0 if is_over else swarm.progress.eta_s(1.0)
+        self._limits.follow(
+            self._contact.allowances,
+            members=members,
+            interval_s=_usual_s(swarm, self._every_steps),
+            run_s=self.shares.seconds_left or self._left_s,
+        )
+        if self._node.traffic_budget:
+            total = self._contact.transport.traffic()
+            self._run_budget.follow(
+                swarm,
+                merge_bytes=2 * sum(self._traffic(members, self._uplinks())),
+                run_s=self._node.write_budget.run_s,
+                steps_per_s=self._node.steps_per_s,
+                transferred=total.bytes_sent + total.bytes_received,
+                now_s=trio.current_time(),
+            )
 
     def _restore_skipped(self, tokens_since_head: int) -> None:
         """After a restart, a node that had skipped steps must not take those since the last merge a second time."""
@@ -479,7 +511,11 @@ class AdaptivePace:
         elif is_final:
             await self._finish_steps()
         self._contributed_s = now_s
+        self._limits.contributed(self._round_height(), now_s)
         return True
+
+    def _round_height(self) -> int:
+        return self._chain.current_round.height if self._chain else 0
 
     async def _finish_steps(self) -> None:
         """Wait for this node's last steps if they are close, so that the final merge includes them."""
@@ -505,8 +541,12 @@ class AdaptivePace:
 
     def _is_due(self, swarm: SwarmPace) -> bool:
         """Return whether this slow node should contribute now. Handovers have their own interval."""
-        rested = trio.current_time() - self._contributed_s >= SLOW_FACTOR * self._own().needed_s
-        return rested or self._hands_over(swarm) or self._would_miss_end(swarm)
+        now_s = trio.current_time()
+        needed_s = max(self._own_interval(within_limits=False).seconds, self._own_steps().stepping_s)
+        is_only_limited = bool(self._contact.allowances) and needed_s <= swarm.tolerated_s
+        rested = is_only_limited or now_s - self._contributed_s >= SLOW_FACTOR * needed_s
+        is_allowed = self._limits.may_contribute(self._round_height(), now_s)
+        return (rested and is_allowed) or self._hands_over(swarm) or self._would_miss_end(swarm)
 
     def _would_miss_end(self, swarm: SwarmPace) -> bool:
         """Return whether the run ends before this node could finish another of its long steps."""
@@ -568,6 +608,11 @@ class AdaptivePace:
             while not (condition() or self._node.pause.is_wanted):
                 with trio.move_on_after(POLL_S_MIN):
                     await self._node.changed.wait()
+
+
+def _usual_s(swarm: SwarmPace, every_steps: int) -> float:
+    speed = swarm.progress.steps_per_s
+    return max(swarm.interval_s, every_steps / speed) if speed else 0.0
 
 
 def _poll_s(due_in_s: float, interval_s: float) -> float:

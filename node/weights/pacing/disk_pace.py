@@ -9,11 +9,9 @@ from gossamer.gossip.merge.rules.blob_sizes import MergeShape
 from gossamer.node.estimates.daily_costs import paces_merges_by_writes
 from gossamer.node.estimates.write_budget import WriteBudget
 from gossamer.node.estimates.write_sizes import merge_writes
-from gossamer.node.weights.pacing.intervals import INTERVAL_S_PER_MEMBER, SwarmPace
+from gossamer.node.weights.pacing.intervals import INTERVAL_S_PER_MEMBER, TOLERATED_SHARE, SwarmPace
 from gossamer.training.spec.run_spec import RunSpec
 
-TOLERATED_SHARE = 0.75
-"""A slow member sits out merges but still stores them, so a node never asks for an interval that makes it slow."""
 OVERRULED_MERGES = 50
 
 log = structlog.get_logger()
@@ -28,7 +26,6 @@ class DiskPace:
         self._budget = budget
         self._overruled = 0
         self.requested_s = 0.0
-        """It rises to ``needed_s`` within a few heartbeats if a majority needs as much."""
 
     @property
     def needed_s(self) -> float:
@@ -38,7 +35,7 @@ class DiskPace:
     def follow(self, swarm: SwarmPace, owners: int) -> None:
         self._owners = owners
         self._budget.note_speed(swarm.progress.steps_per_s, step=swarm.progress.step, steps=self._steps)
-        self.requested_s = min(self.needed_s, TOLERATED_SHARE * swarm.tolerated_s)
+        self.requested_s = swarm.within_tolerance(self.needed_s)
 
     def merged(self, interval_s: float) -> None:
         """Warn if the swarm keeps merging more often than the budget allows."""

@@ -25,6 +25,7 @@ class FixedPace(FullParticipation):
     """Implements ``Pace``."""
 
     pauses_between_steps = False
+    problem = ""
 
     def __init__(self, node: Node[Mode], trainer: TrainerHandle, schedule: NodeSchedule) -> None:
         self._node = node

@@ -14,7 +14,7 @@ from typing import NamedTuple
 
 from gossamer.gossip.membership.messages import MERGE_INTERVAL_S_MAX
 from gossamer.gossip.merge.rules.blob_sizes import MergeShape, Precision
-from gossamer.node.peers.contact import Allowance
+from gossamer.node.home.traffic_count import Allowance
 from gossamer.node.status import PaceLimit
 from gossamer.node.weights.pacing.schedule import MemberProgress
 from gossamer.p2p.transport import PeerId
@@ -29,6 +29,7 @@ core busy, which training may need.
 STEPS_PER_MERGE = 2
 """A merge waits for a member's current step twice: to take its snapshot, and to rebase its weights."""
 SLOW_FACTOR = 2.0
+TOLERATED_SHARE = 0.75
 SLOW_S_MIN = 1.0
 """A member that needs less time than this is never slow, because round trips alone take a good part of it."""
 
@@ -81,26 +82,26 @@ def own_interval(
     traffic: MergeTraffic,
     *,
     upload_bytes_per_s: float | None,
-    allowance: Allowance | None,
+    allowances: Iterable[Allowance],
     run_s: float | None,
-    disk_s: float = 0.0,
+    closing_bytes: float = 0.0,
+    requested: Iterable[Interval] = (),
 ) -> Interval:
     """Return the shortest interval between merges that keeps this node within its limits.
 
     ``upload_bytes_per_s`` is the share of the uplink that merges may use, and ``run_s`` the time until the run ends;
-    None if unknown. The ``allowance`` is spread over the rest of the day or of the run, whichever is shorter.
-    ``disk_s`` is the interval that the budget for disk writes asks for.
+    None if unknown. Each of the ``allowances``, less the ``closing_bytes``, is spread over the rest of its period or of
+    the run, whichever is shorter. The budgets for disk writes and for the run's traffic have ``requested`` intervals.
     """
-    intervals, merge_bytes = (
-        [Interval(0.0, "steps"), Interval(disk_s, "disk")],
-        traffic.payload + traffic.overhead,
-    )
+    intervals = [Interval(0.0, "steps"), *requested]
+    merge_bytes = traffic.payload + traffic.overhead
     if upload_bytes_per_s:
         # The uplink is measured on the payload. A tiny one understates it, so it must not price a larger overhead.
         intervals.append(Interval(min(merge_bytes, 2 * traffic.payload) / upload_bytes_per_s, "uplink"))
-    if allowance is not None:
+    for allowance in allowances:
         horizon_s = min(allowance.seconds, math.inf if run_s is None else run_s)
-        intervals.append(Interval(horizon_s * merge_bytes / max(allowance.bytes, merge_bytes, 1), "budget"))
+        available = max(allowance.for_merges - closing_bytes, merge_bytes, 1)
+        intervals.append(Interval(horizon_s * merge_bytes / available, "budget"))
     longest = max(intervals, key=lambda interval: interval.seconds)
     return Interval(min(longest.seconds, MERGE_INTERVAL_S_MAX), longest.limit)
 
@@ -167,6 +168,13 @@ class SwarmPace:
         interval_s = max(member.interval_s for peer, member in counted.items() if peer not in slow)
         interval_s = max(interval_s, INTERVAL_S_PER_MEMBER * len(counted))
         return cls(progress, interval_s, tolerated_s, slow, steps_s)
+
+    def within_tolerance(self, needed_s: float) -> float:
+        """Return the interval to ask for if sitting out would not help, because a slow member still gets every merge.
+
+        It rises to ``needed_s`` within a few heartbeats if a majority needs as much.
+        """
+        return min(needed_s, TOLERATED_SHARE * self.tolerated_s)
 
 
 def _steps_s(every_steps: int, usual_speed: float, members: Iterable[MemberPace]) -> float:

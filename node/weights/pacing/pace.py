@@ -43,6 +43,10 @@ class Pace(Participation, Protocol):
     def pauses_between_steps(self) -> bool:
         """True if ``before_slice`` may wait before every step, so that a trainer must not run ahead."""
 
+    @property
+    def problem(self) -> str:
+        """Says if this node's traffic limits do not let it follow the run."""
+
     async def run(self, merger: Merger, merges: AdoptedMerges) -> None:
         """Request each merge when it is due, until cancelled."""
 

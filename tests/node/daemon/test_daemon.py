@@ -23,10 +23,10 @@ from gossamer.gossip.reputation import PeerReputation
 from gossamer.node.base.base import spec_based_on
 from gossamer.node.daemon.context import wall_time_s
 from gossamer.node.daemon.control.socket import NoDaemon, Stop, ask
-from gossamer.node.daemon.network.daily_budget import DAY_S, DayTraffic
 from gossamer.node.home.config import NodeConfig
 from gossamer.node.home.config_file import load_config
-from gossamer.node.home.folder import Home
+from gossamer.node.home.folder import DAY_TRAFFIC_FILE, Home
+from gossamer.node.home.traffic_count import DAY_S, DayTraffic
 from gossamer.node.model.export_request import Export
 from gossamer.node.status import NodeStatus
 from gossamer.p2p.identity.keys import Identity
@@ -180,7 +180,7 @@ async def test_spent_daily_budget_survives_a_restart_and_training_continues(tmp_
     Identity.create(home.identity_file)
     # A stored count for tomorrow, from a clock that was ahead, still applies.
     spent = DayTraffic(int(wall_time_s() // DAY_S) + 1, bytes_sent=2000)
-    home.day_traffic_file.write_bytes(msgspec.json.encode(spent))
+    (home.state_folder / DAY_TRAFFIC_FILE).write_bytes(msgspec.json.encode(spent))
     home.config_file.write_text(
         'listen = ["/ip4/127.0.0.1/tcp/0"]\nupload_bytes_per_day_max = "2 kB"\nthreads = 1\n'
     )
@@ -196,7 +196,7 @@ async def test_spent_daily_budget_survives_a_restart_and_training_continues(tmp_
             with pytest.raises(CallRefused, match="paused"):
                 await fetch_spec(transport, peer.peer, run_id(SPEC), timeout_s=5)
         await ask(home.control_socket, "stop", Stop(), result_type=dict)
-    after = msgspec.json.decode(home.day_traffic_file.read_bytes(), type=DayTraffic)
+    after = msgspec.json.decode((home.state_folder / DAY_TRAFFIC_FILE).read_bytes(), type=DayTraffic)
     assert after.day == spent.day
     assert 2000 < after.bytes_sent < 4000
 

@@ -47,9 +47,9 @@ def test_a_joiner_sees_the_founders_daily_traffic_and_its_limits():
     rows = dict(traffic_rows(SPEC, TRAINED, HALFWAY, NodeConfig()))
     assert rows["per day"] == str(Traffic.of(SPEC, TRAINED, 2 * DAY_S, NodeConfig()).daily)
     assert "70.4 GiB a day" in rows["uplink"]
-    assert "upload_bytes_per_day_max" in rows["limit"]
-    limited = NodeConfig(download_bytes_per_day_max=5 << 30)
-    assert "5.0 GiB" in dict(traffic_rows(SPEC, TRAINED, HALFWAY, limited))["limit"]
+    assert "traffic_bytes_per_month_max" in rows["limit"]
+    limited = NodeConfig(download_bytes_per_day_max=5 * 10**9)
+    assert "5 GB received a day" in dict(traffic_rows(SPEC, TRAINED, HALFWAY, limited))["limit"]
 
 
 @pytest.mark.parametrize(
@@ -66,3 +66,21 @@ def test_keepers_finished_runs_and_other_methods_have_their_own_traffic():
     assert "of downloads a day" in traffic(train=False)
     assert "finished" in traffic(overview=replace(HALFWAY, state="finished"))
     assert "1.0 KiB a day" in traffic(parse_run_spec(RUN + "[one_byte]"))
+
+
+@pytest.mark.parametrize(
+    ("gb", "days", "is_slowed"), [(400, 0.2, False), (400, 7, True), (100, 90, True), (1, 7, True)]
+)
+def test_the_total_is_stated_and_the_plan_says_if_the_budget_slows_the_merges(gb, days, is_slowed):
+    spec = replace(SPEC, schedule=replace(SPEC.schedule, traffic_bytes_max=gb * 10**9))
+    traffic = Traffic.of(spec, TRAINED, days * DAY_S, NodeConfig())
+    planned = dict(traffic.budget_rows())
+    assert ("slowed" in planned) == is_slowed
+    assert (
+        (traffic.budget.used <= gb * 10**9)
+        == ("downloads alone" not in planned.get("slowed", ""))
+        == (gb > 1)
+    )
+    rows = dict(traffic_rows(spec, TRAINED, replace(HALFWAY, remaining_s=days * DAY_S / 2), NodeConfig()))
+    assert rows["budget"] == planned["budget"]
+    assert rows["budget"].startswith(f"{gb} GB in 30 days; a member moves up to ")

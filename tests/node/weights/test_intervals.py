@@ -5,8 +5,7 @@ from __future__ import annotations
 import pytest
 
 from gossamer.gossip.membership.messages import MERGE_INTERVAL_S_MAX
-from gossamer.node.daemon.network.daily_budget import DAY_S, DayBudget
-from gossamer.node.peers.contact import Allowance
+from gossamer.node.home.traffic_count import LIMITS, Allowance
 from gossamer.node.weights.pacing.intervals import MemberPace, MergeTraffic, SwarmPace, own_interval
 from gossamer.node.weights.pacing.schedule import MemberProgress
 
@@ -22,27 +21,32 @@ def swarm_of(*members, step_parts=1):
     return SwarmPace.of(paces, every_steps=2)
 
 
+def left(size: int) -> Allowance:
+    """Return a daily limit that leaves ``size`` for the merges of the next 1,000 s."""
+    return Allowance(LIMITS[0], size * 5 // 4, 0, 1000)
+
+
 @pytest.mark.parametrize(
-    ("rate", "allowance", "run_s", "expected"),
+    ("rate", "allowances", "run_s", "expected"),
     [
-        (None, None, None, (0, "steps")),
-        (MB, None, 100, (10, "uplink")),
-        (MB, Allowance(100 * MB, 1000), None, (100, "budget")),
-        (MB, Allowance(100 * MB, 1000), 500, (50, "budget")),
-        (MB, Allowance(10_000 * MB, 1000), 500, (10, "uplink")),
-        (MB, Allowance(0, 1000), None, (1000, "budget")),
-        (1e-9, None, None, (MERGE_INTERVAL_S_MAX, "uplink")),
+        (None, [], None, (0, "steps")),
+        (MB, [], 100, (10, "uplink")),
+        (MB, [left(100 * MB)], None, (100, "budget")),
+        (MB, [left(100 * MB)], 500, (50, "budget")),
+        (MB, [left(10_000 * MB)], 500, (10, "uplink")),
+        (MB, [left(100 * MB), left(0)], None, (1000, "budget")),
+        (1e-9, [], None, (MERGE_INTERVAL_S_MAX, "uplink")),
     ],
 )
-def test_own_interval_is_set_by_the_tightest_limit(rate, allowance, run_s, expected):
+def test_own_interval_is_set_by_the_tightest_limit(rate, allowances, run_s, expected):
     assert (
-        own_interval(MergeTraffic(9 * MB, MB), upload_bytes_per_s=rate, allowance=allowance, run_s=run_s)
+        own_interval(MergeTraffic(9 * MB, MB), upload_bytes_per_s=rate, allowances=allowances, run_s=run_s)
         == expected
     )
 
 
 def test_tiny_payloads_do_not_make_the_uplink_look_busy():
-    interval = own_interval(MergeTraffic(100, 20_000), upload_bytes_per_s=10_000, allowance=None, run_s=None)
+    interval = own_interval(MergeTraffic(100, 20_000), upload_bytes_per_s=10_000, allowances=[], run_s=None)
     assert interval.seconds == pytest.approx(0.02)
 
 
@@ -50,13 +54,6 @@ def test_uplink_is_inferred_from_the_duration_of_a_large_merge_only():
     assert MergeTraffic(9 * MB, MB).rate_in(20.0) == MB / 2
     assert MergeTraffic(9 * MB, MB).rate_in(0.0) is None
     assert MergeTraffic(1000, 8000).rate_in(0.3) is None
-
-
-def test_allowance_is_the_smaller_budget_less_its_reserve():
-    assert DayBudget(upload_bytes_max=0, download_bytes_max=0).allowance(0) is None
-    budget = DayBudget(upload_bytes_max=1000, download_bytes_max=2000)
-    budget.count(100, 1200, now_unix_s=600)
-    assert budget.allowance(600) == (400, DAY_S - 600)
 
 
 def test_swarm_waits_for_similar_members_but_not_for_a_slow_one():

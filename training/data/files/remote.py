@@ -18,6 +18,7 @@ T = TypeVar("T")
 RETRY_PAUSES_S = (1, 5, 15, 30, *[60] * 360)
 """A node waits out an outage of about six hours."""
 COMMAND_RETRIES = 4
+WITHHELD_PAUSE_S, WITHHELD_S_MAX = 15, 32 * 86_400
 """A command that plans or previews gives up after about a minute."""
 
 
@@ -25,8 +26,14 @@ class DataUnavailable(DataError):
     """The server does not answer. A retry may succeed."""
 
 
+class DataWithheld(DataError):
+    """The user's traffic limit allows no download until it renews or is raised."""
+
+
 def with_retries(work: Callable[[], T], *, retries: int | None = None) -> T:
     """Return the result of ``work``, and repeat it after a pause while it raises DataUnavailable."""
+    if retries is None:
+        work = partial(_once_allowed, work)
     for attempt, pause_s in enumerate(RETRY_PAUSES_S[:retries]):
         try:
             return work()
@@ -34,6 +41,18 @@ def with_retries(work: Callable[[], T], *, retries: int | None = None) -> T:
             if attempt % 30 == 2:
                 log.warning("waiting for data that cannot be downloaded now", why=error.why, fix=error.fix)
         sleep(pause_s)
+    return work()
+
+
+def _once_allowed(work: Callable[[], T]) -> T:
+    """Wait out a traffic limit, which may take until the next billing day."""
+    for attempt in range(WITHHELD_S_MAX // WITHHELD_PAUSE_S):
+        try:
+            return work()
+        except DataWithheld as error:
+            if not attempt:
+                log.warning("waiting for the traffic limit", activity=True, why=error.why, fix=error.fix)
+        sleep(WITHHELD_PAUSE_S)
     return work()
 
 

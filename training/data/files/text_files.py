@@ -27,6 +27,8 @@ IN_HOME = NODE_FILES | {
     "config.toml",
     "data-notes",
     "day_traffic.json",
+    "earlier_traffic.json",
+    "hub_receipts",
     "logs",
     "node.lock",
     "runs",

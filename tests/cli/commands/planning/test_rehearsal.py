@@ -61,6 +61,7 @@ def test_every_option_is_repeated_in_the_command_for_the_real_run():
         "--sized-for": "cpu",
         "--size": "1234567",
         "--for": "90m",
+        "--traffic": "none",
         "--held-out": "0",
         "--learning-rate": "0.001",
         "--steward": Identity.generate().peer,

@@ -84,6 +84,15 @@ def test_without_the_option_only_the_schedule_starts_over(gossamer, train):
     assert gossamer("train", "continue", "x.toml", "--remaining", "--steps", "9").code == ExitCode.USAGE
 
 
+def test_a_continued_run_keeps_its_traffic_budget_unless_that_is_changed(gossamer, train):
+    train(SPEC, 14)
+    second, _ = continued(gossamer, "second.toml", "--remaining", "--traffic", "50GB")
+    train(second, 2)
+    third, _ = continued(gossamer, "third.toml")
+    assert second.schedule.traffic_bytes_max == third.schedule.traffic_bytes_max == 50 * 10**9
+    assert not continued(gossamer, "fourth.toml", "--traffic", "none")[0].schedule.traffic_bytes_max
+
+
 def test_other_data_is_reported(gossamer, train):
     train(SPEC, 14)
     spec, _ = continued(gossamer, "more.toml", "--remaining")

@@ -9,12 +9,14 @@ from pathlib import Path
 import numpy as np
 import pytest
 import torch
+from msgspec import UNSET
 
 from gossamer.cli.exit_codes import ExitCode
 from gossamer.cli.main import main
 from gossamer.node.home.config import NodeConfig
 from gossamer.node.home.folder import Home
 from gossamer.node.planning.founder import as_continued, founder_of
+from gossamer.node.planning.request import with_traffic_budget
 from gossamer.node.planning.step_time import StepTime
 from gossamer.node.starting.base_model import resolve_base_model
 from gossamer.p2p.identity.keys import Identity
@@ -39,9 +41,29 @@ def _skip_timing(monkeypatch: pytest.MonkeyPatch) -> None:
 def test_new_spec_is_the_default_run_named_after_the_file(tmp_path: Path) -> None:
     file = tmp_path / "My Run 1.toml"
     assert main(["train", "new", str(file)]) == ExitCode.OK
-    assert load_run_spec(file) == default_run("my-run-1")
+    assert load_run_spec(file) == with_traffic_budget(default_run("my-run-1"), 400 * 10**9)
     assert main(["train", "new", str(tmp_path / "b.toml"), "--name", "other"]) == ExitCode.OK
     assert load_run_spec(tmp_path / "b.toml").name == "other"
+
+
+@pytest.mark.parametrize(
+    ("flags", "budget", "is_slowed"),
+    [
+        ([], 400 * 10**9, False),
+        (["--traffic", "20 mb"], 20 * 10**6, True),
+        (["--traffic", "none"], UNSET, False),
+    ],
+)
+def test_the_plan_states_the_traffic_budget(tmp_path, capsys, flags, budget, is_slowed) -> None:
+    assert main(["train", "new", str(tmp_path / "a.toml"), *flags]) == ExitCode.OK
+    assert load_run_spec(tmp_path / "a.toml").schedule.traffic_bytes_max == budget
+    said = capsys.readouterr().out
+    assert ("in 30 days; a member moves up to" in said, "slowed " in said) == (bool(budget), is_slowed)
+
+
+@pytest.mark.parametrize("text", ["400", "8 Mbit/s", "much"])
+def test_a_budget_that_is_probably_not_meant_is_refused(tmp_path, text) -> None:
+    assert main(["train", "new", str(tmp_path / "a.toml"), "--traffic", text]) == ExitCode.USAGE
 
 
 def test_public_flag_changes_only_the_rules_for_strangers(tmp_path: Path, home: Home) -> None:
@@ -78,12 +100,12 @@ def test_every_section_has_a_comment(tmp_path: Path) -> None:
     main(["train", "new", str(file)])
     lines = file.read_text().splitlines()
     sections = [number for number, line in enumerate(lines) if line.startswith("[")]
-    assert len(sections) == 4
+    assert len(sections) == 5
     assert all(lines[number - 1].startswith("# ") for number in sections)
 
 
 def test_testnet_uses_the_same_default_run(tmp_path: Path) -> None:
-    assert launch_plan(tmp_path).spec == default_run("testnet")
+    assert launch_plan(tmp_path).spec == with_traffic_budget(default_run("testnet"), None)
 
 
 def test_existing_file_is_not_overwritten(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
@@ -195,6 +217,7 @@ def test_every_section_of_a_fine_tuning_spec_has_a_comment(
     assert [line.partition(" = ")[0] for line in lines if re.match(r"\w+ = ", line)] == [
         *("name", "recipe", "kind", "context", "rank", "alpha", "target_modules", "source"),
         *("kind", "learning_rate", "warmup_steps", "steps", "batch"),
+        "traffic_bytes_max",
     ]
 
 

@@ -154,7 +154,7 @@ def test_a_swarm_is_described_and_nothing_is_stored(gossamer: Gossamer, home: Ho
     assert "100 of 400" in rows["progress"]
     assert format_bytes(DOWNLOAD) in rows["download"]
     assert "of RAM and " in rows["needs"]
-    assert "upload_bytes_per_day_max" in rows["limit"]
+    assert "traffic_bytes_per_month_max" in rows["limit"]
     assert "2.0 GiB a day" in rows["traffic"]
     assert "1.0 GiB until" in rows["traffic"]
     assert rows["fits"].startswith("yes: ")

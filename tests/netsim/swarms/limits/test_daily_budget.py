@@ -8,7 +8,9 @@ from gossamer.gossip.discovery.connection_manager import PAUSED_HELLO_WAIT_S
 from gossamer.netsim.world.queries import have_one_head, height_of
 from gossamer.netsim.world.world import World
 from gossamer.node.daemon.control.describe import describe
-from gossamer.node.daemon.network.daily_budget import DAY_S, BudgetKeeper
+from gossamer.node.daemon.network.budget_keeper import BudgetKeeper
+from gossamer.node.home.config import NodeConfig
+from gossamer.node.home.traffic_count import DAY_S
 from gossamer.node.model.requests import ModelFacts
 from tests.netsim.checked_world import simulate
 from tests.netsim.world.text_runs import until
@@ -25,10 +27,8 @@ def test_node_over_budget_trains_alone_and_rejoins_after_midnight() -> None:
         others, limited = nodes[:2], nodes[2]
         keeper = BudgetKeeper(
             limited.contact,
-            upload_bytes_max=BUDGET_BYTES,
-            download_bytes_max=0,
+            config=lambda: NodeConfig(upload_bytes_per_day_max=BUDGET_BYTES),
             disk=world.machines[2].disk,
-            path="day_traffic.json",
             wall_time_s=lambda: 20_000 * DAY_S - MIDNIGHT_S + trio.current_time(),
         )
         await keeper.load()
@@ -65,9 +65,9 @@ def test_node_over_budget_trains_alone_and_rejoins_after_midnight() -> None:
                 ),
                 seconds=20,
             )
-            assert keeper.budget.today.bytes_sent < BUDGET_BYTES / 2
+            assert keeper.count.today.bytes_sent < BUDGET_BYTES / 2
             nursery.cancel_scope.cancel()
-        limited.contact.allowance = None  # With so small a budget, it would sit out most merges.
+        limited.contact.allowances = ()  # With so small a budget, it would sit out most merges.
         # The node adopts the others' branch of the chain and contributes to their next merge.
         await until(lambda: have_one_head(nodes), seconds=30)
         height = height_of(others[0])

@@ -4,13 +4,15 @@ from __future__ import annotations
 
 import dataclasses
 
+import pytest
 import trio
+from msgspec.structs import replace
 
 from gossamer.netsim.world.queries import last_merge_of, merged_share_of
 from gossamer.netsim.world.trainer import trainer_of
 from gossamer.netsim.world.world import World
 from gossamer.node.home.config import UPLINK_SHARE
-from gossamer.node.peers.contact import Allowance
+from gossamer.node.home.traffic_count import LIMITS, Allowance
 from gossamer.training.spec.run_spec import parse_run_spec
 from tests.netsim.checked_world import simulate
 from tests.netsim.swarms.adaptive_runs import (
@@ -107,7 +109,9 @@ def test_two_members_merge_within_the_smaller_data_budget():
 
         async def keep_budget() -> None:
             while True:
-                nodes[1].contact.allowance = Allowance(max(0, budget - machine.bytes_sent), 86_400)
+                nodes[1].contact.allowances = [
+                    Allowance(LIMITS[0], budget * 5 // 4, machine.bytes_sent, 86_400)
+                ]
                 await trio.sleep(1.0)
 
         async with trio.open_nursery() as nursery:
@@ -118,6 +122,36 @@ def test_two_members_merge_within_the_smaller_data_budget():
         assert machine.bytes_sent < 1.25 * budget
 
     assert simulate(script, machines=2, spec=SPEC) == []
+
+
+@pytest.mark.parametrize(("budget", "is_slowed"), [(4 * 10**6, True), (400 * 10**6, False)])
+def test_the_runs_budget_holds_and_slows_only_a_run_that_needs_more(budget: int, is_slowed: bool):
+    async def script(world: World) -> None:
+        set_speeds(world, 1, 1, 1)
+        _, records = await run_to_end(await world.start_all())
+        moved = max(sum(machine.traffic) for machine in world.machines)
+        assert moved < budget
+        assert (moved > 0.6 * budget, len(records) < STEPS / 4 / 2) == (is_slowed, is_slowed), (
+            moved,
+            len(records),
+        )
+
+    spec = replace(SPEC, recipe=6, schedule=replace(SPEC.schedule, traffic_bytes_max=budget))
+    assert simulate(script, machines=3, spec=spec, checked=False, problem=LARGER) == []
+
+
+def test_a_member_with_a_download_limit_contributes_and_is_told_that_it_cannot_follow():
+    async def script(world: World) -> None:
+        set_speeds(world, 1, 1, 1)
+        nodes = await world.start_all()
+        nodes[2].contact.allowances = [Allowance(LIMITS[1], 10_000, 9000, 86_400)]
+        await trio.sleep(RUN_S / 2)
+        assert "cannot follow" in nodes[2].current_problem()
+        assert nodes[2].mode.pace.status().is_slow
+        _, records = await run_to_end(nodes)
+        assert merges_with(records, world.machines[2]) > 0.8 * len(records) > 0.4 * STEPS / 4
+
+    assert simulate(script, machines=3, spec=SPEC) == []
 
 
 def test_merges_use_about_the_set_share_of_the_uplink():
