@@ -150,6 +150,7 @@ class LimitStatus(msgspec.Struct, frozen=True, kw_only=True):
 
 
 PauseStage = Literal["pausing", "paused", "resuming"]
+YieldsTo = Literal["battery", "gpu"]
 
 
 class PauseStatus(msgspec.Struct, frozen=True, kw_only=True):
@@ -162,6 +163,10 @@ class PauseStatus(msgspec.Struct, frozen=True, kw_only=True):
     failure: str = ""
     """Why the last attempt to resume failed; empty if it did not."""
     cause: Literal["request", "hours", "no-train"] = "request"
+    yields_to: YieldsTo | None = None
+    """Set if the node has requested the pause itself. It then ends by itself too."""
+    reason: str = ""
+    """Describes ``yields_to``."""
 
 
 class FinishVotes(msgspec.Struct, frozen=True, kw_only=True):
@@ -727,9 +732,20 @@ def pause_text(pause: PauseStatus) -> str:
         return "this node keeps and serves the merges, and never trains"
     if pause.cause == "hours" and pause.resumes_in_s is not None:
         return f"outside its hours; training resumes in {rough_duration(pause.resumes_in_s)}"
+    if pause.yields_to:
+        when = "it is plugged in" if pause.yields_to == "battery" else "the GPU has been quiet for a while"
+        return f"{pause.reason}; training resumes once {when}"
     if pause.resumes_in_s is None:
         return "the device is free until you resume"
     return f"the device is free for another {rough_duration(pause.resumes_in_s)}"
+
+
+def pause_advice(pause: PauseStatus) -> str:
+    """Return how to end the pause."""
+    if not pause.yields_to:
+        return "to continue now: gossamer resume"
+    setting = "pause_on_battery" if pause.yields_to == "battery" else "pause_for_gpu"
+    return f"to train anyway: gossamer resume    or, for good, set {setting} = false in config.toml"
 
 
 def phase_text(status: NodeStatus) -> str:

@@ -216,6 +216,15 @@ def reused_template_processes() -> Iterator[None]:
         process.communicate()
 
 
+@pytest.fixture(scope="session", autouse=True)
+def undisturbed_nodes() -> Iterator[None]:
+    """Keep nodes, in this process and in others, from yielding to the battery or to other tests."""
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setenv("PYTHONPATH", str(Path(__file__).with_name("undisturbed")), prepend=os.pathsep)
+        patch.setattr("psutil.sensors_battery", lambda: None)
+        yield
+
+
 @pytest.fixture(scope="session")
 def fork_servers() -> Iterator[Servers]:
     with Servers() as servers:

@@ -56,7 +56,8 @@ def pause(
 def resume(common: CommandContext) -> None:
     """Continue training after a pause, or while a volunteer waits for other members.
 
-    Outside its --hours, the node then trains until they next end.
+    Outside its --hours, the node then trains until they next end. It also overrides a pause on battery or for
+    another program, for as long as that cause lasts.
     Returns once the model is loaded again. To continue a run whose node is stopped, use `gossamer run`.
     """
     from gossamer.node.daemon.control.socket import Resume

@@ -227,7 +227,7 @@ def free_ports(count: int) -> list[int]:
 def _node_environment(
     name: str, measure: Collection[MeasuredLoss], settings: Mapping[str, str]
 ) -> dict[str, str]:
-    """Return a node's environment: ours with one thread and no bandwidth limits.
+    """Return a node's environment: ours with one thread, no bandwidth limits and no automatic pauses.
 
     Of the GOSSAMER_ settings, it keeps only one that describes the data and has no flag.
     """
@@ -244,5 +244,7 @@ def _node_environment(
         "GOSSAMER_LOG_FORMAT": "console",
         "GOSSAMER_UPLOAD_BYTES_PER_S_MAX": "0",
         "GOSSAMER_DOWNLOAD_BYTES_PER_S_MAX": "0",
+        "GOSSAMER_PAUSE_ON_BATTERY": "false",
+        "GOSSAMER_PAUSE_FOR_GPU": "false",
         **{f"GOSSAMER_{key.upper()}": value for key, value in settings.items()},
     }

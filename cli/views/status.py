@@ -30,6 +30,7 @@ from gossamer.node.status import (
     PeerStatus,
     WeightsDownload,
     number_text,
+    pause_advice,
     pause_text,
     phase_text,
     remaining_text,
@@ -325,7 +326,7 @@ def _steward_lines(status: NodeStatus) -> list[tuple[str, str]]:
 def _standby_lines(status: NodeStatus) -> list[tuple[str, str]]:
     lines = [("hours", f"trains {escape(status.hours)}, local time")] if status.hours else []
     if status.pause and not status.is_keeper:
-        advice = "    to continue now: gossamer resume" if status.pause.stage == "paused" else ""
+        advice = f"    {pause_advice(status.pause)}" if status.pause.stage == "paused" else ""
         lines.append(("pause", pause_text(status.pause) + advice))
     return lines
 

@@ -31,6 +31,7 @@ from gossamer.node.daemon.monitoring.terminal import TERMINAL
 from gossamer.node.daemon.node_start import NodeStart, StartedBy
 from gossamer.node.daemon.overview import OverviewServer
 from gossamer.node.daemon.process.keep_awake import keep_awake, system_lock
+from gossamer.node.daemon.process.machine_watch import MachineWatch
 from gossamer.node.daemon.program_gateway import ProgramGateway
 from gossamer.node.daemon.result_recorder import ResultRecorder
 from gossamer.node.daemon.trainer_process import TrainerProcess
@@ -92,9 +93,12 @@ async def serve_node(context: DaemonContext, trainer: TrainerProcess | None = No
     ACTIVITY.follows_log = True
     ACTIVITY.set("loading the model" if context.config.train else "starting")
     lobby = await _open_lobby(context)
+    machine = MachineWatch(context.spec, lambda: context.config, context.home.adapt_commands)
     async with open_service_nursery() as services:
         services.start_soon(lobby.run)
-        services.start_soon(keep_awake, system_lock(), partial(_current_status, context))
+        services.start_soon(
+            keep_awake, system_lock(), partial(_current_status, context), machine.saves_battery
+        )
         gateway = ProgramGateway(
             context.spec,
             context.identity.peer,
@@ -103,7 +107,7 @@ async def serve_node(context: DaemonContext, trainer: TrainerProcess | None = No
             trains=context.config.train,
         )
         context.startup.handlers["attach"] = gateway.attach
-        return await _load_and_run(context, lobby, gateway, trainer, services)
+        return await _load_and_run(context, lobby, gateway, trainer, services, machine)
 
 
 async def _current_status(context: DaemonContext) -> NodeStatus:
@@ -142,6 +146,7 @@ async def _load_and_run(
     gateway: ProgramGateway,
     trainer: TrainerProcess | None,
     services: trio.Nursery,
+    machine: MachineWatch,
 ) -> bool:
     config = context.config
     if not context.spec.probes_weights:
@@ -181,7 +186,7 @@ async def _load_and_run(
     await blobs.store.load()
     blobs.serve()
     services.start_soon(blobs.yielder.run)
-    paused = await starts_paused(runtime, options)
+    paused = bool(machine.demands) or await starts_paused(runtime, options)
     async with open_training(
         context, blobs.store, runtime.compute, lobby.downloading, trainer, paused=paused
     ) as training:
@@ -204,7 +209,8 @@ async def _load_and_run(
                 trained=layout.total,
                 extra_state=extra,
             )
-        return await _run(context, node, training, lobby, gateway)
+        machine.attach(node)
+        return await _run(context, node, training, lobby, gateway, machine)
 
 
 def _live_options(config: NodeConfig) -> dict[str, Any]:
@@ -215,7 +221,12 @@ def _live_options(config: NodeConfig) -> dict[str, Any]:
 
 
 async def _run(
-    context: DaemonContext, node: Node[Mode], training: Training, lobby: Lobby, gateway: ProgramGateway
+    context: DaemonContext,
+    node: Node[Mode],
+    training: Training,
+    lobby: Lobby,
+    gateway: ProgramGateway,
+    machine: MachineWatch,
 ) -> bool:
     config, linger = context.config, context.start.linger
     # Everything allocated so far is long-lived. Freezing it cuts a full garbage collection from 130 ms to 1 ms.
@@ -237,6 +248,7 @@ async def _run(
         partial(_finish, node, commands, results, summary, data, linger=linger),
         partial(_log_arrivals, commands),
         partial(recorder.run, commands.snapshot),
+        partial(machine.run, lambda: training.launcher.gpus if training.launcher else ()),
     ]
     if training.launcher is not None:
         background.append(partial(node.mode.supervise, training.launcher))

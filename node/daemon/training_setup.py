@@ -147,6 +147,8 @@ class TrainerLauncher:
         self._source = source
         self._process = process
         self._unloaded = UnloadedModel(context, source)
+        self.gpus: Sequence[str] = ()
+        """Those of the latest trainer, also during a pause."""
 
     async def start(self, compute: Compute) -> Training:
         process = self._process = self._process or TrainerProcess(self._context.home.adapt_commands)
@@ -187,6 +189,7 @@ class TrainerLauncher:
     async def _on_built(self, built: Built) -> None:
         """Take over what only a trainer can tell about the model and the data, unless it is known."""
         context, trainer = self._context, self.trainer
+        self.gpus = built.gpus
         trainer.base_precision = built.base_precision
         trainer.forward_only = built.forward_only
         known = self._model.facts = structs.replace(self._model.facts, base_precision=built.base_precision)

@@ -174,6 +174,19 @@ class NodeConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
             " In between, the node frees the device and stays online."
         ),
     ] = ALWAYS
+    pause_on_battery: Annotated[
+        bool, _about("Pause training, and let the machine sleep, while it runs on battery power.")
+    ] = True
+    pause_for_gpu: Annotated[
+        bool,
+        _about(
+            "On a desktop, pause training and free the GPU's memory while another program, such as a game, uses"
+            " that GPU heavily."
+        ),
+    ] = True
+    low_priority: Annotated[
+        bool, _about("Run the built-in trainer at low priority, so that other programs get the CPU first.")
+    ] = True
     device: Annotated[
         str,
         _about(
@@ -425,6 +438,8 @@ SETTING_TYPES = get_type_hints(NodeConfig, include_extras=True)
 
 LIVE_SETTINGS = (
     "hours",
+    "pause_on_battery",
+    "pause_for_gpu",
     "disk_bytes_per_day_max",
     "upload_bytes_per_s_max",
     "yield_uplink",

@@ -1,13 +1,14 @@
 """Decides when a node is paused: it then has no trainer process, but remains a member.
 
-The user's commands, ``--hours`` and ``--no-train`` determine ``is_wanted``.
-The mode then stops training, writes a checkpoint
-and takes over the live weights, and the supervisor (``node.trainer.supervision``) later starts a new trainer.
+The user's commands, ``--hours``, ``--no-train`` and the rules of ``node.progress.yielding`` determine ``is_wanted``.
+The mode then stops training, writes a checkpoint and takes over the live weights, and the supervisor
+(``node.trainer.supervision``) later starts a new trainer.
 """
 
 from __future__ import annotations
 
 import math
+from collections.abc import Mapping
 
 import msgspec
 import structlog
@@ -18,13 +19,13 @@ from gossamer.gossip.notifier import ChangeNotifier
 from gossamer.gossip.stored_file import JSON, StoredFile
 from gossamer.node.progress.hours import Hours
 from gossamer.node.runtime import NodeOptions, Runtime
-from gossamer.node.status import PauseStatus
+from gossamer.node.status import PauseStage, PauseStatus, YieldsTo
 from gossamer.training.spec.run_spec import RunSpec
 
 CLOCK_POLL_S = 5.0
 """A pause ends by the wall clock, because the event loop's clock stands still while the machine sleeps."""
 RETRY_S = 600.0
-"""A node with hours tries again this long after it failed to resume, because nobody may be there to do it."""
+"""A node that resumes by itself tries again this long after a failure, because nobody may be there to do it."""
 
 log = structlog.get_logger()
 
@@ -96,6 +97,11 @@ class Pause:
         self._failure = ""
         self._held_until_s = 0.0
         """Prolongs a pause for the node's own reasons, which a restart forgets."""
+        self._demands: Mapping[YieldsTo, str] = {}
+        self._has_yielded = False
+        """Whether a demand has applied since the user's last command."""
+        self.overridden: set[YieldsTo] = set()
+        """The demands that have lasted since a ``resume``."""
         self.is_wanted = False
         self.is_active = False
         """True from the last step before a pause until a new trainer is ready. Heartbeats announce it."""
@@ -137,19 +143,34 @@ class Pause:
         self._set(PauseRequest(True, None if seconds is None else self._runtime.wall_time_s() + seconds))
 
     def cancel(self) -> None:
-        """Train now. Outside the hours, that lasts until they next end."""
+        """Train now. That overrides the hours until they next end, and each current demand for as long as it lasts."""
+        self.overridden = set(self._demands)
         self._set(PauseRequest(False, self._next_start_s(self._runtime.wall_time_s())))
+
+    def yield_to(self, demands: Mapping[YieldsTo, str]) -> None:
+        """Pause while there are ``demands`` on the machine. Each has a description, and the first is shown."""
+        if demands != self._demands:
+            self._demands = demands
+            self.overridden &= demands.keys()
+            self._update()
+            self._requested.notify()
+
+    def _demand(self) -> YieldsTo | None:
+        return next((each for each in self._demands if each not in self.overridden), None)
 
     def _set(self, request: PauseRequest) -> None:
         self._request, self._held_until_s, self._failure = request, 0.0, ""
+        self._has_yielded = False
         self._update()
         self._requested.notify()
 
     def failed_to_resume(self, error: GossamerError) -> None:
         """Stay paused. The device is probably still in use, which is no reason to leave the swarm."""
-        self._held_until_s = self._runtime.wall_time_s() + RETRY_S if self._hours else math.inf
+        retries = self._hours or self._has_yielded
+        self._held_until_s = self._runtime.wall_time_s() + RETRY_S if retries else math.inf
         self._failure = f"{error.what} ({error.why})" if error.why else error.what
         self._update()
+        self._requested.notify()
 
     def follow_run(self, *, is_finished: bool) -> None:
         """Keep the hours from loading the model again while nothing is left to train."""
@@ -175,7 +196,9 @@ class Pause:
 
     def _update(self) -> None:
         now_s = self._runtime.wall_time_s()
-        is_wanted = now_s < self._paused_until_s() or self._is_off_hours(now_s)
+        yields = self._demand() is not None
+        self._has_yielded |= yields
+        is_wanted = yields or now_s < self._paused_until_s() or self._is_off_hours(now_s)
         if is_wanted != self.is_wanted:
             self.is_wanted, self._failure = is_wanted, self._failure if is_wanted else ""
             self._changed.notify()
@@ -201,9 +224,14 @@ class Pause:
     def status(self) -> PauseStatus | None:
         if not self.is_wanted:
             return PauseStatus(stage="resuming") if self.is_active else None
-        is_scheduled = self._hours and self._paused_until_s() <= self._runtime.wall_time_s()
+        stage: PauseStage = "paused" if self.has_freed_device else "pausing"
+        now_s = self._runtime.wall_time_s()
+        is_held = now_s < self._paused_until_s()
+        if (demand := self._demand()) and not (is_held or self._is_off_hours(now_s)):
+            return PauseStatus(stage=stage, yields_to=demand, reason=self._demands[demand])
+        is_scheduled = self._hours and not is_held
         return PauseStatus(
-            stage="paused" if self.has_freed_device else "pausing",
+            stage=stage,
             resumes_in_s=self._left_s(),
             failure=self._failure,
             cause="no-train" if not self._trains else "hours" if is_scheduled else "request",

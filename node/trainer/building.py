@@ -34,7 +34,7 @@ from gossamer.training.data.parsing.columns import Columns
 from gossamer.training.data.read_report import ReadReport
 from gossamer.training.data.shards.documents import FOLDER, ShardedData, is_sharded
 from gossamer.training.data.shards.sample import DataSample
-from gossamer.training.devices.selection import resolve_device
+from gossamer.training.devices.selection import driver_name, resolve_device
 from gossamer.training.inner.data_parallel import LeadingTrainer, RankError
 from gossamer.training.inner.language_task import LanguageTask, source_of
 from gossamer.training.inner.memory.memory_plan import MemoryPlan, smaller_weights_remedy
@@ -87,6 +87,11 @@ class TrainerBuilder:
     @property
     def ranks(self) -> int:
         return 1 + len(self._team.others)
+
+    @property
+    def gpus(self) -> tuple[str, ...]:
+        devices = [self._config.device, *(other.device for other in self._team.others)]
+        return tuple(filter(None, (driver_name(resolve_device(name)) for name in devices)))
 
     @property
     def base_precision(self) -> str:

@@ -12,6 +12,7 @@ import trio
 
 from gossamer.common.buffers import use_scratch_folder
 from gossamer.common.errors import GossamerError
+from gossamer.common.system.processes import lower_priority
 from gossamer.node.base.random_base import redraw_base
 from gossamer.node.heap import keep_freed_memory
 from gossamer.node.model.service import ModelService
@@ -217,6 +218,8 @@ class TrainerServer:
                     trio.run(pin_spec, spec_from_bytes(spec), config, folder, origins, self._show)
                 )
             case protocol.Prepare():
+                if command.config.low_priority:
+                    lower_priority()  # The other ranks start later, and inherit it.
                 use_scratch_folder(command.run_folder)
                 self._builder = TrainerBuilder(command, self._show, self._crash)
                 self._builder.check()
@@ -261,7 +264,9 @@ class TrainerServer:
         if self._builder.ranks > 1:
             model = msgspec.structs.replace(model, device=f"{self._builder.ranks} x {trainer.device.type}")
         forward_only = isinstance(trainer, SubspaceTrainer) and trainer.forward_only
-        return protocol.Built(trainer.layout, model, facts, self._builder.base_precision, forward_only)
+        return protocol.Built(
+            trainer.layout, model, facts, self._builder.base_precision, forward_only, self._builder.gpus
+        )
 
     def _moved(self) -> protocol.Progress:
         with self._endpoint.changed:

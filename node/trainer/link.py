@@ -36,7 +36,7 @@ class TrainerGone(WeightsUnavailable):
 
 
 class TrainerPaused(WeightsUnavailable):
-    """The node has no trainer, because of ``gossamer pause``, ``--hours`` or ``--no-train``."""
+    """The node has no trainer, because it is paused or has ``--no-train``."""
 
     def __init__(self) -> None:
         super().__init__(

@@ -174,6 +174,8 @@ class Built(msgspec.Struct, frozen=True):
     """None unless the run divides data among its members."""
     base_precision: str = ""
     forward_only: bool = False
+    gpus: tuple[str, ...] = ()
+    """The GPUs in use, as their drivers name them."""
 
 
 class Peek(Message, frozen=True):

@@ -20,8 +20,8 @@ is in the [run spec](RUN-SPEC.md) instead.
 
 A command-line option overrides the environment variable, which overrides `config.toml`, which overrides the default.
 A run [remembers its options](JOINING.md#resuming), until you change the corresponding setting.
-A node rejects unknown settings. It follows changes to its traffic limits and hours while it runs. Other changes await a
-restart, as `gossamer status` and `gossamer config show` then say.
+A node rejects unknown settings. It follows changes to its traffic limits, hours and automatic pauses while it runs.
+Other changes await a restart, as `gossamer status` and `gossamer config show` then say.
 
 ```sh
 gossamer init            # writes a config.toml with every setting commented out

@@ -58,6 +58,20 @@ def resolve_device(name: str) -> torch.device:
     return torch.device(name)
 
 
+def driver_name(device: torch.device) -> str:
+    """Return the UUID of an NVIDIA GPU, the PCI address of an AMD GPU, or an empty string for any other device.
+
+    A device's number would not do, because CUDA and the driver count in different orders.
+    """
+    if device.type != "cuda":
+        return ""
+    gpu = torch.cuda.get_device_properties(device)
+    if not torch.version.hip:
+        return f"GPU-{gpu.uuid}"
+    domain, bus, slot = (getattr(gpu, f"pci_{part}_id", -1) for part in ("domain", "bus", "device"))
+    return f"{domain:04x}:{bus:02x}:{slot:02x}.0" if bus >= 0 else ""  # Older versions of torch lack these.
+
+
 def _first_of_list(names: Sequence[str]) -> torch.device:
     are_gpus = all(re.fullmatch("cuda:(0|[1-9][0-9]*)", name) for name in names)
     if len(names) > DEVICES_MAX or not (

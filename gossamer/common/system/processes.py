@@ -17,6 +17,7 @@ from typing import Any
 import psutil
 
 PARENT_CHECK_S = 0.5
+LOW_NICENESS = 10
 
 
 def started_before(pid: int, unix_s: float) -> bool:
@@ -44,6 +45,11 @@ if sys.platform == "win32":
         with contextlib.suppress(psutil.NoSuchProcess):
             psutil.Process(parent).wait()
         os.kill(os.getpid(), signal.SIGTERM)  # This is TerminateProcess.
+
+    def lower_priority() -> None:
+        with contextlib.suppress(psutil.Error):
+            if (process := psutil.Process()).nice() != psutil.IDLE_PRIORITY_CLASS:
+                process.nice(psutil.BELOW_NORMAL_PRIORITY_CLASS)
 
     def limit_memory(more_bytes: int) -> None:
         with as_os_error():
@@ -74,6 +80,15 @@ else:
         while os.getppid() == parent:
             time.sleep(PARENT_CHECK_S)
         os.kill(os.getpid(), signal.SIGKILL)
+
+    def lower_priority() -> None:
+        """Let other programs have the CPU before this process and its later children. It cannot be undone."""
+        # On Linux, each thread has its own niceness, which new threads inherit.
+        threads = [thread.id for thread in psutil.Process().threads()] if sys.platform == "linux" else [0]
+        for thread in threads:
+            with contextlib.suppress(OSError):
+                niceness = os.getpriority(os.PRIO_PROCESS, thread)
+                os.setpriority(os.PRIO_PROCESS, thread, max(niceness, LOW_NICENESS))
 
     def limit_memory(more_bytes: int) -> None:
         """Make allocations fail once this process has grown by ``more_bytes``. macOS cannot enforce this."""

@@ -25,7 +25,7 @@ from gossamer.node.daemon.monitoring.progress_log import export_command
 from gossamer.node.daemon.startup import Startup
 from gossamer.node.params import Params
 from gossamer.node.result.examples import read_examples
-from gossamer.node.status import WAIT_ADVICE, NodeStatus, phase_text
+from gossamer.node.status import WAIT_ADVICE, NodeStatus, pause_advice, phase_text
 
 REQUESTS: dict[str, tuple[str, Params]] = {
     "pause": ("pause", Pause()),
@@ -77,6 +77,8 @@ class LocalNodeSource:
         if status.waiting is not None:
             ready = f"{len(status.waiting.ready)} of {status.waiting.wanted} members are ready"
             advice = f"{ready}; {self._adapt_commands(WAIT_ADVICE)}"
+        if status.pause is not None and status.pause.yields_to:
+            advice = self._adapt_commands(pause_advice(status.pause))
         history = self._startup.history
         name, curves = status.display_name or status.name, None if history is None else history.curves
         actions, export, spec = actions_offered(status), "", self._startup.spec

@@ -38,7 +38,7 @@ class MonitoredNode:
     alone: bool = False
     """True for a baseline node that trains without exchanging anything."""
     advice: str = ""
-    """While the node waits for members: how many are ready, and the command to run."""
+    """The command to run while the node waits for members or yields the machine."""
     curves: Mapping[str, LossCurve] | None = None
     """The members' loss curves, if the node records them. They reach back across restarts."""
     actions: Sequence[str] = ()
@@ -111,7 +111,7 @@ class Scene(msgspec.Struct, frozen=True, kw_only=True):
     stewards: Sequence[str] = ()
     """Who they are, and what they have decided."""
     waiting: str = ""
-    """The ready members and the next command, while training is on hold for more members."""
+    """The advice of a node whose training is on hold."""
     actions: Sequence[str] = ()
     result: RunResult | None = None
     export: str = ""

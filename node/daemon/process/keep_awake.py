@@ -83,19 +83,25 @@ def system_lock() -> SleepLock:
     return CommandLock(MACOS if sys.platform == "darwin" else LOGIND)
 
 
-def may_sleep(status: NodeStatus) -> bool:
-    if status.is_keeper or (status.pause is not None and status.pause.cause == "hours"):
-        return status.phase == "finished"  # Until then, the other members rely on it to stay online.
+def may_sleep(status: NodeStatus, *, saves_battery: bool = False) -> bool:
+    if saves_battery:
+        return status.pause is None or status.pause.stage != "pausing"
+    if status.is_keeper or (
+        status.pause and (status.pause.cause == "hours" or status.pause.yields_to == "gpu")
+    ):
+        return status.phase == "finished"  # Until then, it trains again later, or others rely on it.
     if status.pause is not None:
         return status.pause.stage == "paused"
     return status.phase in ("finished", "idle")
 
 
-async def keep_awake(lock: SleepLock, get_status: Callable[[], Awaitable[NodeStatus]]) -> None:
+async def keep_awake(
+    lock: SleepLock, get_status: Callable[[], Awaitable[NodeStatus]], saves_battery: Callable[[], bool]
+) -> None:
     """Hold ``lock`` whenever the node has work to do. If that is impossible, say so and return."""
     try:
         while True:
-            if may_sleep(await get_status()):
+            if may_sleep(await get_status(), saves_battery=saves_battery()):
                 lock.release()
             else:
                 lock.hold()

@@ -5,6 +5,7 @@ The wait also gives each run a minimum duration, however fast the machine is.
 """
 
 import os
+import runpy
 import sys
 import time
 from pathlib import Path
@@ -12,6 +13,10 @@ from pathlib import Path
 STEP_S = float(os.environ.get("PACED_STEP_S", "0.05"))
 SLOW_FILE, SLOW_MICRO_BATCH_S = os.environ.get("PACED_SLOW_FILE"), 2.0
 """A step that begins once this file exists writes its number there, and its micro-batches are slow."""
+
+runpy.run_path(
+    str(Path(__file__).parents[2] / "undisturbed" / "sitecustomize.py")
+)  # This file hides that one.
 
 if "gossamer.node.trainer.main" in sys.orig_argv:
     from gossamer.common.imports import large_imports

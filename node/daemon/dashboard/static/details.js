@@ -61,7 +61,7 @@ export function showResult({ result, export: commands, contributors }) {
   update(find("#result .export p"), commands.split("    ").map((command) => element("code", command)));
 }
 
-/** Show how many members are ready while training is on hold. */
+/** Show what to do while training is on hold. */
 export function showWaiting(text) {
   find("#waiting").hidden = !text;
   const item = element("li");

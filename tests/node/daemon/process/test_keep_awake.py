@@ -44,7 +44,9 @@ async def test_the_machine_may_sleep_only_while_the_node_has_nothing_to_do(autoj
         return status
 
     async with trio.open_nursery() as nursery:
-        nursery.start_soon(keep_awake, WindowsLock(lambda flags: states.append(flags.value) or 1), get_status)
+        nursery.start_soon(
+            keep_awake, WindowsLock(lambda flags: states.append(flags.value) or 1), get_status, lambda: False
+        )
         for phase, stage, is_awake in [
             ("starting", None, True),
             ("training", None, True),
@@ -92,7 +94,7 @@ async def test_a_missing_or_refusing_tool_is_reported_once(command, monkeypatch,
 
     monkeypatch.setattr("gossamer.node.daemon.process.keep_awake.POLL_S", 0.01)
     with trio.fail_after(WAIT_S):
-        await keep_awake(CommandLock([command]), training)
+        await keep_awake(CommandLock([command]), training, lambda: False)
     (event,) = log_entries
     assert (event["log_level"], command in event["reason"]) == ("info", True)
 
@@ -104,3 +106,12 @@ def test_a_node_that_others_rely_on_stays_awake_until_the_run_is_finished(cause)
         False,
         True,
     ]
+
+
+def test_a_pause_for_the_gpu_keeps_the_machine_awake_so_that_training_resumes():
+    assert not may_sleep(status_of(0, phase="paused", pause=PauseStatus(stage="paused", yields_to="gpu")))
+
+
+def test_on_battery_the_machine_may_sleep_once_the_checkpoint_is_written():
+    pauses = [PauseStatus(stage="pausing"), PauseStatus(stage="paused", cause="hours"), None]
+    assert [may_sleep(status_of(0, pause=each), saves_battery=True) for each in pauses] == [False, True, True]
