@@ -34,8 +34,9 @@ FRIEND_FINISHES_OFFLINE = replace(
     expect=(scenario.ExpectSpec(metric="finished_share", at_most=0),),
 )
 STRANGER_FINISHES_OFFLINE = replace(
-    FRIEND_FINISHES_OFFLINE, jobs=(scenario.Job(share_data=True, public=True),)
+    FRIEND_FINISHES_OFFLINE, jobs=(scenario.Job(share_data=True, public=True),), recipes=(5,)
 )
+"""From recipe 6, the founder is a steward, and may end the run alone."""
 
 
 @pytest.mark.parametrize(

@@ -20,6 +20,7 @@ from gossamer.netsim.results import Event, Sample, SeedResult
 from gossamer.netsim.run import runner
 from gossamer.netsim.run.runner import fit_to_duration, plan, run_seed
 from gossamer.netsim.scenario import Scenario
+from gossamer.netsim.world.world import stub_signer
 from gossamer.node.node import Node
 from gossamer.node.weights.exchanges.plugin import PeerExchanges
 from gossamer.node.weights.mode import WeightsNode
@@ -430,9 +431,8 @@ def test_topology_restricts_mixing() -> None:
             return may
 
         numbers: dict[object, int] = {}
-        stub = runner.stub_signer
         for number in range(6):
-            numbers[stub(1, number).peer] = number
+            numbers[stub_signer(1, number).peer] = number
         with patch.object(PeerExchanges, "_may_mix_with", seen):
             lines_of(scenario(machines__step_s=0.1, nodes=5, topology=topology))
         return met

@@ -108,9 +108,9 @@ def test_slow_uplink_hands_its_steps_over_and_does_not_set_the_pace():
 
 
 def test_member_that_trickles_its_inputs_does_not_hold_up_the_others_and_keeps_its_steps():
-    async def trickle(honest, stream, data):
+    async def trickle(honest, peer, stream, data):
         for index in range(len(data)):
-            await honest(stream, data[index : index + 1])
+            await honest(peer, stream, data[index : index + 1])
             await trio.sleep(2)
 
     async def script(world: World) -> None:

@@ -21,7 +21,7 @@ async def run_with(world, *budgets):
     set_speeds(world, *[1] * len(budgets))
     nodes = await world.start_all()
     for node, budget in zip(nodes, budgets, strict=True):
-        node.write_budget.daily_bytes = budget
+        node.write_budget.setting = budget
     return (await run_to_end(nodes))[1]
 
 
