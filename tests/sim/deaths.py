@@ -14,6 +14,7 @@ from functools import partial
 import pytest
 import trio
 
+from gossamer.gossip.membership.states import BEHIND
 from gossamer.netsim.world.crash_injection import Moment, at_operation
 from gossamer.netsim.world.network import SimHost
 from gossamer.netsim.world.queries import global_weights_of, have_one_head, height_of
@@ -283,7 +284,14 @@ def all_done(world: World) -> bool:
         )
         and all(node.phase == "finished" and global_weights_of(node) is not None for node in nodes)
         and have_one_head(nodes)
+        and all(map(believes_that_all_have_caught_up, nodes))
     )
+
+
+def believes_that_all_have_caught_up(node: WeightsNode) -> bool:
+    """A proposer does not wait for a member whose last heartbeat shows that it is behind."""
+    beats = node.contact.members.latest_heartbeats(trio.current_time())
+    return all(beat.state != BEHIND for _, beat, _ in beats)
 
 
 def describe_node(node: WeightsNode) -> str:
