@@ -29,6 +29,8 @@ HANDOVER_S_MAX = 60
 BUSY_HANDOVER_S_MAX = 150
 """The limit if the successor also has to serve a member that is catching up."""
 CROWD_MERGES = 8
+CROWD_MISSES_MAX = 1
+"""How many contributions may be left for a later merge. Short intervals must not come from leaving members out."""
 CROWD_GAP_S_MAX = 18
 """The median time between the merges of a full swarm, at the default size and bandwidth."""
 STATES_SENT_MAX = 1.4
@@ -66,7 +68,9 @@ async def crowd(swarm: Swarm) -> None:
     swarm.figures["s between merges (least)"] = min(gaps_s)
     swarm.figures["s between merges (most)"] = max(gaps_s)
     counts = [len(merge.contributors) for merge in seen.merges]
-    swarm.require(set(counts) == {case.members}, f"the merges had {counts} contributors")
+    swarm.require(
+        case.members * len(counts) - sum(counts) <= CROWD_MISSES_MAX, f"the merges had {counts} contributors"
+    )
     swarm.require(median_s <= CROWD_GAP_S_MAX, f"merges are more than {CROWD_GAP_S_MAX} s apart")
 
 

@@ -71,6 +71,8 @@ PROMISE = "merges/promise"
 _PROMISE_FILE = StoredFile(PROMISE, AcceptorState, SEALED_CBOR)
 COMMIT_WAIT_S = 0.5
 """How long a call for the next round waits for the commit that it has overtaken."""
+POINT_WAIT_S, POINT_POLL_S = 2.0, 0.1
+"""How long a call waits for this node's estimate of the run's progress, which lags if heartbeats are delayed."""
 
 
 class MergeMember:
@@ -229,6 +231,7 @@ class MergeMember:
     async def _on_call(self, peer: PeerId, request: MergeCall) -> MergeOffer | Nack | WrongParent:
         if self._shape.is_frequent:
             await self._await_parent(peer, request)
+            await self._await_point(peer, request)
         round_ = self._chain.current_round
         if request.parent != round_.parent:
             return self._wrong_parent(peer, request.parent)
@@ -272,6 +275,15 @@ class MergeMember:
             with trio.move_on_after(COMMIT_WAIT_S):
                 while self._chain.current_round.height < call.height:
                     await self._chain.extended.wait()
+
+    async def _await_point(self, peer: PeerId, call: MergeCall) -> None:
+        """Wait briefly if ``call`` seems early. The others may accept it, and would merge without this node."""
+        round_ = self._chain.current_round
+        with trio.move_on_after(POINT_WAIT_S):
+            while call.parent == self._chain.head:
+                if not self._is_early(round_, call.point, peer):
+                    return
+                await trio.sleep(POINT_POLL_S)
 
     def _is_catching_up(self) -> bool:
         """Return whether this node has several merges to adopt, in a run whose merges are too frequent to wait."""
@@ -412,8 +424,11 @@ class MergeMember:
 
     def _check_point(self, round_: MergeRound, point: int, proposer: PeerId) -> None:
         """Raise CallRefused if only the proposer is near ``point``. It could otherwise use up the schedule alone."""
-        if point > round_.point and proposer != self._local and not self._merger.is_near(point, proposer):
+        if self._is_early(round_, point, proposer):
             raise CallRefused("early", f"no other member is near merge point {point}")
+
+    def _is_early(self, round_: MergeRound, point: int, proposer: PeerId) -> bool:
+        return point > round_.point and proposer != self._local and not self._merger.is_near(point, proposer)
 
     def _check_complies(self, record: MergeRecord) -> None:
         if why := self._compliance.refusal([record]):

@@ -4,6 +4,7 @@ import pytest
 import trio
 from msgspec.structs import replace
 
+from gossamer.common.errors import CallRefused
 from gossamer.netsim.learners.quadratic import QuadraticProblem
 from gossamer.netsim.world.forgery import override
 from gossamer.netsim.world.queries import (
@@ -251,3 +252,30 @@ def test_late_heartbeat_of_a_connected_member_is_not_reported_as_a_wait():
         await until(lambda: "no heartbeat" in first.mode.merger.waiting, 30)
 
     run(script, checked=False)
+
+
+def test_member_whose_estimate_of_the_progress_lags_briefly_refuses_no_call():
+    async def script(world):
+        first, *_, lagging = await world.start_all()
+        await wait_for_height(first, 2)
+        asked_s, refusals = {}, []
+
+        def is_near(point, proposer):
+            if proposer == lagging.contact.local:
+                return True
+            return trio.current_time() > asked_s.setdefault(point, trio.current_time()) + 1
+
+        async def answer(honest, peer, request):
+            try:
+                return await honest(peer, request)
+            except CallRefused as refused:
+                refusals.append(refused.code)
+                raise
+
+        lagging.mode.merger.is_near = is_near
+        override(lagging.mode.merger.member.answer, answer)
+        await wait_for_height(first, 8)
+        assert asked_s
+        assert "early" not in refusals
+
+    run(script, machines=3)
