@@ -244,7 +244,12 @@ class NodeConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
         ),
     ] = UPLINK_SHARE
     download_bytes_per_s_max: Annotated[
-        int, _about("Download rate limit in bytes per second; 0 means unlimited.", ge=0)
+        int,
+        _about(
+            "Rate limit, in bytes per second, for downloading the model, shared data and exchanges from other"
+            " members; 0 means unlimited. It does not slow merges or the Hugging Face hub.",
+            ge=0,
+        ),
     ] = 12_500_000
     upload_bytes_per_day_max: Annotated[
         int,

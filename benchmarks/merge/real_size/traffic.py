@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import statistics
 from itertools import pairwise
 from typing import cast
@@ -13,6 +14,10 @@ from gossamer.netsim.world.determinism import SimClock
 from gossamer.node.daemon.network.budget_keeper import BudgetKeeper
 from gossamer.node.home.config import NodeConfig
 from gossamer.node.home.traffic_count import DAY_S, DayTraffic
+from gossamer.node.weights.mode import WeightsNode
+from gossamer.node.weights.pacing.intervals import SwarmPace
+from gossamer.node.weights.pacing.schedule import MemberProgress
+from gossamer.node.weights.pacing.traffic_pace import TrafficPace
 
 LIMIT_BYTES = 40 * 10**9
 WATCHED_S = 300
@@ -82,11 +87,12 @@ async def budget(swarm: Swarm) -> None:
     await trio.sleep(0.2 * span_s)
     merges, count = seen.merges, len(seen.merges)
     await swarm.reach("a merge", lambda: len(merges) > count)
-    swarm.figures["s between merges"] = seen.elapsed_s / len(merges)
+    swarm.figures["s between merges"] = interval_s = seen.elapsed_s / len(merges)
     daily = [seen.gb_per_day(machine) for machine in swarm.machines]
     swarm.figures["GB a day (most)"] = max(daily)
+    swarm.figures["GB a day (median)"] = statistics.median(daily)
     swarm.require(merges[-1].contributors == swarm.machines, "the last merge lacked a member")
-    moved = await (_extrapolate(swarm, daily) if case.watch else _finish(swarm))
+    moved = _extrapolate(swarm, daily, interval_s) if case.watch else await _finish(swarm)
     swarm.figures["GB in the run (most)"] = max(moved)
     swarm.figures["GB in the run (least)"] = min(moved)
     swarm.require(max(moved) <= case.budget, "a member exceeded the budget")
@@ -100,12 +106,39 @@ async def _finish(swarm: Swarm) -> list[float]:
     return [sum(machine.traffic) / 1e9 for machine in swarm.machines]
 
 
-async def _extrapolate(swarm: Swarm, daily: list[float]) -> list[float]:
-    """Add the rest of the run at the ``daily`` pace, and what a young run lacks: transfers of the whole state."""
+def _extrapolate(swarm: Swarm, daily: list[float], interval_s: float) -> list[float]:
+    """Add the rest of the run, and what a young run lacks: transfers of the whole state."""
     case = swarm.case
-    days = (3600 * case.hours - trio.current_time()) / DAY_S
+    left_s = 3600 * case.hours - trio.current_time()
     states = (case.joiners + 2) * case.state_bytes  # For the arrivals, the night and the closing merge.
+    so_far = [sum(machine.traffic) + states for machine in swarm.machines]
+    rates = [gb * 1e9 / DAY_S for gb in daily]
+    swarm.figures["GB at an unchanged pace (most)"] = (max(so_far) + left_s * max(rates)) / 1e9
     return [
-        (sum(machine.traffic) + states) / 1e9 + days * gb
-        for machine, gb in zip(swarm.machines, daily, strict=True)
+        (before + _paced_bytes(node_of(machine), rate, interval_s, left_s)) / 1e9
+        for machine, before, rate in zip(swarm.machines, so_far, rates, strict=True)
     ]
+
+
+def _paced_bytes(node: WeightsNode, bytes_per_s: float, interval_s: float, left_s: float) -> float:
+    """Let a node's pace space the remaining merges. Whatever else it has transferred goes on at the same rate."""
+    pace, swarm = (
+        TrafficPace(node.traffic_budget),
+        SwarmPace(MemberProgress(0, 1, 1), 0.0, math.inf, frozenset()),
+    )
+    merge_bytes = 2 * node.mode.merge_bytes(len(node.contact.swarm.alive()))
+    other_bytes_per_s = max(0.0, bytes_per_s - merge_bytes / interval_s)
+    now_s = total = 0.0
+    while now_s < left_s:
+        pace.follow(
+            swarm,
+            merge_bytes=merge_bytes,
+            run_s=node.write_budget.run_s,
+            steps_per_s=node.steps_per_s,
+            transferred=round(total),
+            now_s=now_s,
+        )
+        gap_s = max(interval_s, pace.requested_s)
+        now_s += gap_s
+        total += merge_bytes + other_bytes_per_s * gap_s
+    return total

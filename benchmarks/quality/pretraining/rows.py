@@ -130,13 +130,8 @@ _SIXTEEN = Swarm((Member(),) * 16)
 _CROWD = (Member(1, 50), Member(1, 20), Member(2, 5), Member(3, 30), Member(6, 10), Member(2, 20))
 _CHECKED = Row(Swarm((Member(up_mbit=5),) * 8, millions=70, alone_s=ALONE_S / 16), times_tiny_steps=True)
 """Its model is smaller and its run shorter, so that whole nodes need minutes."""
-
-
-def _for_a_week(swarm: Swarm, millions: int, budget_gb: float = 0.0) -> Row:
-    """Return ``swarm`` with a model that takes it about a week."""
-    alone_s = ALONE_S * (millions / swarm.millions) ** 2
-    return Row(replace(swarm, millions=millions, alone_s=alone_s, budget_gb=budget_gb))
-
+_WEEK = replace(_FOUR, millions=1100, alone_s=ALONE_S * (1100 / _FOUR.millions) ** 2)
+"""A model that takes four members a week."""
 
 ROWS = {
     "two": Row(Swarm((Member(),) * 2)),
@@ -146,11 +141,10 @@ ROWS = {
     "public": Row(replace(_SIXTEEN, is_public=True)),
     "crowd": Row(Swarm(_CROWD, latency_s=0.05, visit_s=4 * 3600.0)),
     "limited": Row(replace(_FOUR, bytes_per_day=40e9)),
-    "four-budget": Row(replace(_FOUR, budget_gb=400)),
-    "week-four": _for_a_week(_FOUR, 1100),
-    "week-four-budget": _for_a_week(_FOUR, 1100, budget_gb=400),
-    "week-sixteen": _for_a_week(_SIXTEEN, 1750),
-    "week-sixteen-budget": _for_a_week(_SIXTEEN, 1750, budget_gb=400),
+    "week-four": Row(_WEEK),
+    "week-four-budget": Row(replace(_WEEK, budget_gb=400)),
+    # As many rotations as 400 GB give the 1.75B model that takes sixteen members a week, which is slow to simulate.
+    "sixteen-budget": Row(replace(_SIXTEEN, budget_gb=83)),
     "wide": Row(_SIXTEEN, WIDE),
     "own-data": Row(_FOUR, has_own_data=True),
     "rare-merges": Row(replace(_CHECKED.swarm, alone_s=ALONE_S / 64), times_tiny_steps=True),
