@@ -74,6 +74,7 @@ def test_testnet_from_before_the_reader_key_is_resumed(tmp_path, sheet):
         spec_as_toml(spec)
         .replace("reader = 2\n", "")
         .replace(f"recipe = {LATEST}\n", "")
+        .replace(f"traffic_bytes_max = {spec.schedule.traffic_bytes_max}\n", "")
         .replace('"momentum"', "true")
     )
     assert with_legacy_defaults(tmp_path, spec).data == JsonlDataSpec()

@@ -190,7 +190,7 @@ async def test_the_write_budget_spaces_out_the_best_merges(autojump_clock, monke
     use_sample(monkeypatch, lambda learner: 2 - learner.step / 1000)
     async with measuring_world() as world:
         node = await world.start(0)
-        node.write_budget.daily_bytes = 3 * 4 * trainer_of(node).layout.total / BEST_MERGES_SHARE
+        node.write_budget.setting = 3 * 4 * trainer_of(node).layout.total / BEST_MERGES_SHARE
         await until(lambda: finished([node]), seconds=120)
         _initial, *during, _final = status_of(node).curve.points
     assert len(during) == 3
