@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 import statistics
+import sys
 from itertools import pairwise
 from typing import cast
 
@@ -26,6 +27,7 @@ CONTRIBUTED_SHARE_MIN = 0.8
 GAP_MERGES_MAX = 8
 NIGHT_SHARE = 8 / (7 * 24)
 """A night's share of a week."""
+PROGRESS_EVERY_S = 6 * 3600
 TIMER_SLACK_S = 5.0
 """As in the long campaigns, timers share their wake-ups to save CPU time."""
 
@@ -73,6 +75,7 @@ async def budget(swarm: Swarm) -> None:
     span_s = 60.0 * case.watch or 3600.0 * case.hours
     await swarm.found(case.holders)
     cast(SimClock, trio.lowlevel.current_clock()).coalesce_timers(TIMER_SLACK_S, 2 * span_s)
+    swarm.nursery.start_soon(_report_progress, swarm)
     for number, machine in enumerate(swarm.machines[case.holders :], start=1):
         await trio.sleep_until(number * span_s / 2 / (case.joiners + 1))
         await swarm.start(machine)
@@ -98,10 +101,18 @@ async def budget(swarm: Swarm) -> None:
     swarm.require(max(moved) <= case.budget, "a member exceeded the budget")
 
 
+async def _report_progress(swarm: Swarm) -> None:
+    while True:
+        await trio.sleep(PROGRESS_EVERY_S)
+        most = max(sum(machine.traffic) for machine in swarm.machines) / 1e9
+        print(f"hour {trio.current_time() / 3600:.0f}: at most {most:.0f} GB", file=sys.stderr, flush=True)
+
+
 async def _finish(swarm: Swarm) -> list[float]:
     """Return the GB that each member has moved when the run ends."""
     nodes = list(map(node_of, swarm.machines))
-    await swarm.reach("the end", lambda: all(node.phase == "finished" for node in nodes))
+    has_ended = await until(lambda: all(node.phase == "finished" for node in nodes), 3600 * swarm.case.hours)
+    swarm.require(has_ended, "the run did not end")
     swarm.figures["hours"] = trio.current_time() / 3600
     return [sum(machine.traffic) / 1e9 for machine in swarm.machines]
 
