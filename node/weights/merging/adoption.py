@@ -95,7 +95,9 @@ class MovePlanner:
         slots = [slot for slot in self.slots if slot.contribution.covers([partition])]
         offered = [slot.contribution for slot in slots if slot.parent == merge.parent]
         set_aside = [slot.contribution for slot in slots if slot.parent is None]
-        matching = [each for each in offered + set_aside if self._matches(each, merge)]
+        # Equal weights favor a second offer only in a merge of the whole model, which is what it was made for.
+        ordered = offered if len(merge.moved) == self.shape.partitions else offered[::-1]
+        matching = [each for each in ordered + set_aside if self._matches(each, merge)]
         return next(iter(matching + offered[-1:]), None)
 
     def _matches(self, contribution: PendingContribution, merge: OwnMerge) -> bool:

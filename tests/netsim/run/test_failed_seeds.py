@@ -21,3 +21,19 @@ SEEDS = {
 @pytest.mark.parametrize("seed", SEEDS, ids=[text.replace(" ", "-") for text in SEEDS.values()])
 def test_seed_passes(seed):
     assert run_seed(CAMPAIGN, seed, emit=lambda line: None).failures == []
+
+
+def run_latest(seed):
+    return run_seed(load_scenario("users-swarm-test"), seed, emit=lambda line: None).failures
+
+
+def test_an_earlier_offer_is_not_mistaken_for_a_final_one_of_equal_weight():
+    assert run_latest(140038) == []
+
+
+def test_an_offer_that_only_another_branch_has_merged_is_at_worst_repeated():
+    """The member has kept those steps as unmerged, and no longer has the slot when the branches are combined."""
+    others = [
+        each for each in run_latest(140011) if not each.what.startswith("has lost 0 steps and repeated")
+    ]
+    assert others == []
