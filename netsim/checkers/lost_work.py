@@ -51,7 +51,8 @@ class LostWork(BaseChecker):
     * The defenses rejected the contribution, or rolled the run back.
     * The steps were based on weights that the swarm does not have: those of a process that has yet to adopt its first
       merge, or those of a dropped branch. A fork is no excuse if its branches are combined.
-    * The member was impaired: by a restart, a network partition, a suspension, a failing disk or its trainer's death.
+    * The member was impaired: by a restart, a network partition, a suspension, its traffic limit, a failing
+      disk or its trainer's death.
     """
 
     name = "lost-work"
@@ -83,11 +84,12 @@ class LostWork(BaseChecker):
         for machine, node in self.running():
             if (account := self._accounts.get(machine.number)) is None:
                 continue
-            if machine.identity.peer in cut_off or _is_failing(machine, node):
+            is_offline = machine.identity.peer in cut_off or node.contact.reputation.pause_reason
+            if is_offline or _is_failing(machine, node):
                 account.was_impaired, account.waiting_since_s = True, None
             elif account.waiting_since_s is None and _has_full_interval(node):
                 account.waiting_since_s, account.merges_missed = now_s, 0
-                account.waiting_after = node.mode.merger.head_height
+                account.waiting_after = max(each.mode.merger.head_height for _, each in self.running())
 
     def _adopted(self, machine: MachineView, node: WeightsNode, adoption: Adoption) -> None:
         if machine.weights_node is not node:

@@ -24,6 +24,7 @@ SMALL_CASES = (
     "reboot-members2-size135-age1-away100",
     "pause-members2-size135-age1-away60",
     "finish-members2-size135-age1",
+    "limit-members3-age1",
     "budget-members3-size70-age1-budget40-hours168-watch20-slowdown16",
 )
 """One case of each script, with few members, values or earlier merges to save time."""
