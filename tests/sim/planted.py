@@ -299,6 +299,19 @@ def dead_contribution_counted_twice() -> contextlib.AbstractContextManager[objec
     return patch.object(adoption.MovePlanner, "plan", plan)
 
 
+def dead_trainers_contribution_subtracted() -> contextlib.AbstractContextManager[object]:
+    """A merge subtracts a contribution from the weights of a new trainer, which never contained it."""
+    original = LiveWeights._start_trainer
+
+    def start_trainer(live: LiveWeights, *args: Any) -> None:
+        pending = dict(live.progress.pending)
+        original(live, *args)
+        for parent, contribution in pending.items():
+            live.progress.offer(parent, contribution)
+
+    return patch.object(LiveWeights, "_start_trainer", start_trainer)
+
+
 def live_weights_left_behind() -> contextlib.AbstractContextManager[object]:
     """A node adopts new global weights without rebasing its live weights."""
     original = NodeMergeHost.take

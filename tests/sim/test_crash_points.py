@@ -119,6 +119,16 @@ def test_trainer_can_die_in_the_first_merge_before_any_checkpoint() -> None:
     )
 
 
+def test_subtracting_a_dead_trainers_contribution_is_detected() -> None:
+    """Only a few operations lie between a contribution and its adoption, so none may be skipped."""
+    operations = list(range(RECOVERY_OPERATIONS, count_operations(1, 1, ROTATING)))
+    operations.sort(key=lambda operation: operation % 8)  # Coarse passes reach one of them sooner.
+    deaths = (TrainerDeath(operation, RESTARTS_S[0]) for operation in operations)
+    with planted.dead_trainers_contribution_subtracted():
+        results = (run_with_deaths(trainer_death=death, spec=ROTATING, has_marks=True) for death in deaths)
+        assert any("conservation" in str(result.problems) for result in results)
+
+
 def test_deleting_the_old_checkpoint_first_is_detected() -> None:
     """Only some seeds expose the bug, because an unsynced deletion survives a power cut at random."""
 

@@ -162,7 +162,7 @@ async def test_a_queue_limits_uploads_unless_they_are_local_or_the_setting_is_of
         assert await is_limited_after_downloads(sender, readers) == is_limited
 
 
-async def test_a_queue_on_the_way_to_only_one_reader_slows_nobody(monkeypatch, autojump_clock):
+async def test_a_queue_on_the_way_to_only_one_reader_sets_no_limit(monkeypatch, autojump_clock):
     async with sender_and_readers(2, monkeypatch) as (sender, readers):
         answer_with(readers[0], answer_late)
         await sender.push(readers[1], b"an earlier upload")

@@ -14,11 +14,12 @@ from gossamer.node.weights.pacing.intervals import SwarmPace
 from gossamer.node.weights.pacing.own_limits import MERGES_TIMED, OwnLimits
 from gossamer.node.weights.pacing.schedule import MemberProgress
 from gossamer.node.weights.pacing.traffic_pace import TrafficPace
+from gossamer.training.spec.recipe_rules import LATEST
 from gossamer.training.spec.run_spec import parse_run_spec
 
 GB, MB = 10**9, 10**6
 SPEC = parse_run_spec(
-    f'name = "a"\nrecipe = 6\nmodel.kind = "huggingface"\nschedule.traffic_bytes_max = {400 * GB}'
+    f'name = "a"\nrecipe = {LATEST}\nmodel.kind = "huggingface"\nschedule.traffic_bytes_max = {400 * GB}'
 )
 BUDGET = TrafficBudget.of(SPEC, trained=300 * MB, parameters=8 * GB)
 FIRST_DOWNLOAD = 16 * GB + 4 * 300 * MB
@@ -65,7 +66,7 @@ def test_a_member_never_asks_for_so_much_that_it_sits_out() -> None:
     ],
 )
 def test_a_limited_member_contributes_to_all_shards_as_its_limit_allows(setting, gb, share, can_follow):
-    """A merge of 10 MB every 10 s comes to 86 GB a day."""
+    """A merge of 10 MB every 10 s adds up to 86 GB a day."""
     shape = MergeShape(
         (320 * MB,) * 4, updates=(10 * MB,) * 4, shards=((0,), (1,), (2,), (3,)), rules=Recipe.of(SPEC)
     )

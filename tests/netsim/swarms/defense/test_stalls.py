@@ -202,8 +202,12 @@ def test_home_with_a_record_but_not_its_weights_merges_again():
     run(script, replace(FRIENDS, recipe=3))
 
 
-@pytest.mark.parametrize("seed", [FRIENDS.seed, 2], ids=["healthy-owner", "sick-owner"])
-def test_member_with_ruined_weights_returns_to_the_global_ones_after_one_refusal(seed):
+@pytest.mark.parametrize(
+    ("recipe", "seed"), [(5, FRIENDS.seed), (5, 2), *((LATEST, seed) for seed in range(4))]
+)
+def test_member_with_ruined_weights_returns_to_the_global_ones_after_one_refusal(recipe, seed):
+    """The run's id decides who owns the sum. With recipe 5 and seed 2, it is the sick member."""
+
     async def script(world):
         healthy, sick = await world.start_all()
         await until(lambda: height(world, 1) == 3, 90)
@@ -213,7 +217,7 @@ def test_member_with_ruined_weights_returns_to_the_global_ones_after_one_refusal
         assert progress.merges_missed == 1
         await until(lambda: contributors(healthy) == 2, 60)
 
-    run(script, replace(FRIENDS, recipe=5, seed=seed), checked=False)
+    run(script, replace(FRIENDS, recipe=recipe, seed=seed), checked=False)
 
 
 def test_hung_volunteer_does_not_join_the_electorate_that_replaces_the_only_voter():

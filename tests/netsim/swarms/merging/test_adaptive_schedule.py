@@ -13,6 +13,7 @@ from gossamer.netsim.world.trainer import trainer_of
 from gossamer.netsim.world.world import World
 from gossamer.node.home.config import UPLINK_SHARE
 from gossamer.node.home.traffic_count import LIMITS, Allowance
+from gossamer.training.spec.recipe_rules import LATEST
 from gossamer.training.spec.run_spec import parse_run_spec
 from tests.netsim.checked_world import simulate
 from tests.netsim.swarms.adaptive_runs import (
@@ -136,7 +137,7 @@ def test_the_runs_budget_holds_and_slows_only_a_run_that_needs_more(budget: int,
             len(records),
         )
 
-    spec = replace(SPEC, recipe=6, schedule=replace(SPEC.schedule, traffic_bytes_max=budget))
+    spec = replace(SPEC, recipe=LATEST, schedule=replace(SPEC.schedule, traffic_bytes_max=budget))
     assert simulate(script, machines=3, spec=spec, checked=False, problem=LARGER) == []
 
 
