@@ -404,7 +404,7 @@ class StewardStatus(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def stewards_text(peers: Sequence[str]) -> str:
-    """Tell a volunteer who decides about a run. Returns an empty string if its members vote."""
+    """Describe who decides about a run, for a volunteer. Returns an empty string if its members vote."""
     labels = ", ".join(member_label(peer, "") for peer in peers)
     return (
         labels and f"{labels} can end the run, roll it back and block members, but not control your machine"

@@ -1,6 +1,6 @@
 """The decisions that one node knows: it learns them from any peer, stores them, and passes them on.
 
-A node tells each connected member what it knows, once per connection and again after every change. The reply holds
+A node sends its decisions to each connected member, once per connection and again after every change. The reply holds
 what the other side knows, so a steward need not stay online.
 """
 
@@ -24,7 +24,7 @@ from gossamer.p2p.transport import PeerId
 
 FILE = StoredFile("decisions", KnownDecisions, SEALED_CBOR)
 POLL_S = 2.0
-TELL_TIMEOUT_S = 1.0
+SEND_TIMEOUT_S = 1.0
 """How long a change waits for the neighbors before it takes effect here, which disconnects those that it blocks."""
 DAY_S = 86_400
 
@@ -40,7 +40,7 @@ class Stewardship:
         self._wall_time_s = wall_time_s
         self.known = self._saved = self._announced = Decisions(swarm.run, tuple(named))
         self._learned_s: dict[Decision, float] = {}
-        self._told: dict[PeerId, Decisions] = {}
+        self._sent: dict[PeerId, Decisions] = {}
         self._saving = trio.Lock()
         self._nursery: trio.Nursery | None = None
         self._learned = ChangeNotifier()
@@ -132,9 +132,9 @@ class Stewardship:
                     await self._learned.wait()
 
     async def publish(self) -> None:
-        """Tell the connected members, apply what has changed, and store it. Raises OSError if storing fails."""
+        """Notify the connected members, apply what has changed, and store it. Raises OSError if storing fails."""
         if self._nursery is not None:
-            await self._tell_all(self._nursery)
+            await self._send_to_all(self._nursery)
         if self.known is not self._announced:
             before, self._announced = self._announced, self.known
             self.on_change(before)
@@ -143,28 +143,28 @@ class Stewardship:
                 await FILE.write(self._disk, KnownDecisions(decisions=known.entries))
                 self._saved = known
 
-    async def _tell_all(self, nursery: trio.Nursery) -> None:
+    async def _send_to_all(self, nursery: trio.Nursery) -> None:
         """Peers of other runs may be connected too. A blocked member completes no handshake, but is told."""
         swarm = self._swarm
         connected = swarm.peer_set.peers() | swarm.transport.peers().intersection(swarm.members.peers())
-        self._told = {peer: told for peer, told in self._told.items() if peer in connected}
+        self._sent = {peer: sent for peer, sent in self._sent.items() if peer in connected}
         ends = []
-        for peer in sorted(peer for peer in connected if self._told.get(peer) is not self.known):
-            self._told[peer] = self.known
+        for peer in sorted(peer for peer in connected if self._sent.get(peer) is not self.known):
+            self._sent[peer] = self.known
             ends.append(trio.Event())
-            nursery.start_soon(self._tell, peer, ends[-1])
-        with trio.move_on_after(TELL_TIMEOUT_S):
+            nursery.start_soon(self._send_to, peer, ends[-1])
+        with trio.move_on_after(SEND_TIMEOUT_S):
             for end in ends:
                 await end.wait()
 
-    async def _tell(self, peer: PeerId, end: trio.Event) -> None:
+    async def _send_to(self, peer: PeerId, end: trio.Event) -> None:
         request = KnownDecisions(decisions=self.known.entries)
         try:
             reply = await self._swarm.call(peer, DECISIONS_PROTOCOL, request, KnownDecisions)
         except MalformedMessage as error:
             self._swarm.report(peer, "malformed", error.what)
         except GossamerError:
-            self._told.pop(peer, None)
+            self._sent.pop(peer, None)
         else:
             self._learn_from(peer, reply)
         end.set()

@@ -25,7 +25,7 @@ from gossamer.training.spec.run_spec import RunSpec
 CLOCK_POLL_S = 5.0
 """A pause ends by the wall clock, because the event loop's clock stands still while the machine sleeps."""
 RETRY_S = 600.0
-"""A node that resumes by itself tries again this long after a failure, because nobody may be there to do it."""
+"""A node that resumes by itself tries again this long after a failure, because its user may be away."""
 
 log = structlog.get_logger()
 

@@ -1,4 +1,4 @@
-"""Tells a desktop from a server, and the user's programs from Gossamer's and the system's processes."""
+"""Distinguishes a desktop from a server, and the user's programs from Gossamer's and the system's processes."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Tells whether the machine runs on battery power."""
+"""Reports whether the machine runs on battery power."""
 
 from __future__ import annotations
 

@@ -1,6 +1,6 @@
 """Decides whether this member may follow a valid record, given what it knows of the stewards' decisions.
 
-The rules (``rules.stewards``) cannot tell the time, nor notice that a record omits a new decision. Unlike an objection,
+The rules (``rules.stewards``) have no clock, and cannot see that a record omits a new decision. Unlike an objection,
 this check never gives way to a majority: its members become rivals, and the others go on without them. If they were
 only cut off, or a clock is wrong, that is a fork which heals like any other.
 """

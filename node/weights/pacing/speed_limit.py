@@ -1,6 +1,6 @@
 """Keeps the schedule of a run with stewards from advancing implausibly fast.
 
-Nobody can check the steps and tokens that members claim, and cheap identities could use up the schedule with them. So a
+Members' claims of steps and tokens cannot be checked, and cheap identities could use up the schedule with them. So a
 steward's node signs a limit from its own speed, which every member observes, also while that steward is offline. It
 renews the limit from the run's present point, so that slow periods build up no credit.
 """
