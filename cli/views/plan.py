@@ -10,7 +10,6 @@ import msgspec
 from gossamer.cli.views.status import parameters_text
 from gossamer.common.formatting import format_bytes, pluralize, rough_duration
 from gossamer.common.system import shell
-from gossamer.node.estimates.time_remaining import sequences_per_step
 from gossamer.node.estimates.traffic import Traffic
 from gossamer.node.planning.context import ContextPlan
 from gossamer.node.planning.epoch import Epoch
@@ -26,6 +25,7 @@ from gossamer.training.spec.models import CustomSpec, GptSpec, MlpSpec
 from gossamer.training.spec.pretraining import TOKENS_PER_PARAMETER
 from gossamer.training.spec.run_spec import RunSpec
 from gossamer.training.spec.sections import StdlibDataSpec
+from gossamer.training.spec.step_plan import StepPlan
 from gossamer.training.tokens.long_records import describe_cut_texts
 
 POOR_BYTES_PER_TOKEN = 2.5
@@ -387,7 +387,7 @@ def _time_text(length: Length) -> str:
 
 def _step_size(spec: RunSpec) -> str:
     if isinstance(spec.model, MlpSpec | CustomSpec):
-        return pluralize(sequences_per_step(spec), "example")
+        return pluralize(StepPlan.of(spec.train).sequences, "example")
     unit = "byte" if isinstance(spec.model, GptSpec) else "token"
     return pluralize(spec.step_tokens, unit)
 

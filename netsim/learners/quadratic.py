@@ -42,6 +42,7 @@ from gossamer.training.inner.trainer import CheckpointError
 from gossamer.training.layout import ParameterLayout, TensorSpan
 from gossamer.training.outer.state import merge_partitions
 from gossamer.training.spec.run_spec import RunSpec
+from gossamer.training.spec.step_plan import StepPlan
 from gossamer.training.spec.tensor_table import Kind
 
 CHECKPOINT_FORMAT = 1
@@ -149,7 +150,7 @@ class Quadratic:
         """From now on, read data that lasts for ``train.steps``: the run's if it is shared, or else its own."""
         train = self.spec.train
         data = NamedData(
-            "" if self.spec.shared_data else peer, train.steps * train.batch * (train.accumulate or 1)
+            "" if self.spec.shared_data else peer, StepPlan.of(train).sequences_until(train.steps)
         )
         self.reader, self._reads = SharedReader(data, run=self._run, peer=peer), True
 

@@ -23,6 +23,7 @@ from gossamer.node.trainer.link import Call, TrainerGone
 from gossamer.node.trainer.protocol import Add, Command, Progress, Read, Reply, Restore, Skip, Write
 from gossamer.node.weights.mode import WeightsNode
 from gossamer.training.inner.learner import NO_STEPS, Learner, SliceReport
+from gossamer.training.spec.step_plan import StepPlan
 
 
 class _LaterReply(Future[tuple[Reply, memoryview]]):
@@ -148,7 +149,7 @@ class SimTrainer(BuiltinHandle):
             self._limit = self.step + steps_max
         process = self.process
         self._is_suspended = False
-        batches = self.spec.train.accumulate or 1
+        batches = StepPlan.of(self.spec.train).batches
         cost_s = steps * self.costs.step_s / batches
         for _ in range(batches - 1):  # Like a real trainer, it serves commands between the batches of a step.
             await self._compute.run(process.end_step, worker="train", cost_s=cost_s)

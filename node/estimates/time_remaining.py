@@ -17,6 +17,7 @@ from gossamer.gossip.membership.messages import Heartbeat
 from gossamer.p2p.transport import PeerId
 from gossamer.training.spec.models import CustomSpec, HuggingFaceSpec, MlpSpec
 from gossamer.training.spec.run_spec import RunSpec
+from gossamer.training.spec.step_plan import StepPlan
 
 WINDOW_SHARE = 0.2
 """A speed is measured over the later half of the steps seen, and over at most this share of the run."""
@@ -162,11 +163,6 @@ def until_last_point(
     return min(everyone_s, max(0.0, wait_begins_s + wait_s_max))
 
 
-def sequences_per_step(spec: RunSpec) -> int:
-    """Return the number of sequences, or labelled examples, that one member reads in a step."""
-    return spec.train.batch * (1 if spec.train.accumulate is UNSET else spec.train.accumulate)
-
-
 def evaluation_steps(spec: RunSpec, held_out_bytes: int) -> float:
     """Return roughly how many training steps take as long as one evaluation on ``held_out_bytes``."""
     if isinstance(spec.model, MlpSpec | CustomSpec):
@@ -174,4 +170,4 @@ def evaluation_steps(spec: RunSpec, held_out_bytes: int) -> float:
     tokens = held_out_bytes / (BYTES_PER_TOKEN if isinstance(spec.model, HuggingFaceSpec) else 1)
     has_lora = isinstance(spec.model, HuggingFaceSpec) and spec.model.lora is not UNSET
     share = FORWARD_SHARE_LORA if has_lora else FORWARD_SHARE
-    return share * tokens / (sequences_per_step(spec) * spec.model.context)
+    return share * tokens / (StepPlan.of(spec.train).sequences * spec.model.context)

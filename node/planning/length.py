@@ -14,7 +14,7 @@ from msgspec import UNSET
 from gossamer.common.errors import GossamerError
 from gossamer.common.formatting import rough_duration
 from gossamer.node.downloads import hub
-from gossamer.node.estimates.time_remaining import evaluation_steps, sequences_per_step
+from gossamer.node.estimates.time_remaining import evaluation_steps
 from gossamer.node.home.config import SMALL_DATA_EPOCHS, NodeConfig
 from gossamer.node.planning.epoch import Epoch, measure_epoch
 from gossamer.node.planning.request import STEPS_MAX, LengthRequest
@@ -30,6 +30,7 @@ from gossamer.training.spec.recommended import MERGE_STEPS_MIN, merge_steps
 from gossamer.training.spec.run_spec import RunSpec, SpecError
 from gossamer.training.spec.schedules import Schedule
 from gossamer.training.spec.sections import NpzDataSpec, StdlibDataSpec
+from gossamer.training.spec.step_plan import StepPlan
 
 WARMUP_SHARE_MAX = 1 / 3
 MERGES_MIN = 5
@@ -63,7 +64,9 @@ class Length:
         """The passes over the data that all members make together."""
         if not isinstance(self.epoch, Epoch):
             return None
-        return self.members * self._steps_taken * sequences_per_step(self.spec) / self.epoch.sequences
+        return (
+            self.members * self._steps_taken * StepPlan.of(self.spec.train).sequences / self.epoch.sequences
+        )
 
     @property
     def tokens(self) -> int:
@@ -100,7 +103,7 @@ class Length:
         """Return the steps in which all members together cover ``epochs``. Raises GossamerError if unknown."""
         if not isinstance(self.epoch, Epoch):
             raise self.epoch.as_error()
-        steps = epochs * self.epoch.sequences / (self.members * sequences_per_step(self.spec))
+        steps = epochs * self.epoch.sequences / (self.members * StepPlan.of(self.spec.train).sequences)
         return max(1, math.ceil(round(min(steps, STEPS_MAX + 1), 6)))
 
     def steps_for_time(self, time_s: float) -> int:

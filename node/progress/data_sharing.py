@@ -22,6 +22,7 @@ from gossamer.node.status import DataReading
 from gossamer.p2p.transport import PeerId
 from gossamer.training.data.sharing import Holder, SharedReader, step_share_of
 from gossamer.training.spec.run_spec import RunSpec
+from gossamer.training.spec.step_plan import StepPlan
 
 TRANSIT_S = 0.5
 """The typical age of a heartbeat when it arrives."""
@@ -77,7 +78,7 @@ class DataSharing:
         self._reader = reader
         self.digest = reader.digest
         self._steps = train.steps
-        self._batch = train.batch * (train.accumulate or 1)
+        self._batch = StepPlan.of(train).sequences
         self.step_share = 1.0
         """The share of its steps that this node trains on."""
         self._credit = 1.0 - contact.swarm.rng.random()

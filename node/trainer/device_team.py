@@ -16,6 +16,7 @@ from gossamer.training.devices.several import candidate_devices, common_capabili
 from gossamer.training.inner.data_parallel import ReduceOrder, StepOrder, useful_ranks
 from gossamer.training.inner.memory.memory_plan import FitError, MemoryPlan
 from gossamer.training.spec.sections import TrainSpec
+from gossamer.training.spec.step_plan import StepPlan
 
 Planner = Callable[[DeviceCapabilities | None], MemoryPlan | None]
 """Plans for the given capabilities, or with None for the first device alone."""
@@ -32,7 +33,7 @@ class DeviceTeam:
     def __init__(self, setting: str, train: TrainSpec) -> None:
         self._device = resolve_device(setting)
         self._is_automatic = setting == "auto"
-        self._step = train.batch, train.accumulate or 1
+        self._step = StepPlan.of(train)
         (self._first, *names), self._unused = candidate_devices(setting)
         self._has_choice = bool(names or self._unused)
         ranks = useful_ranks(*self._step, 1 + len(names))
@@ -90,8 +91,7 @@ class DeviceTeam:
             self._unused[rank.device] = reason
 
     def _too_few_sequences(self) -> str:
-        batch, accumulate = self._step
-        return f"the run's steps have too few sequences ({batch * accumulate})"
+        return f"the run's steps have too few sequences ({self._step.sequences})"
 
     def _log_choice(self) -> None:
         unused = "; ".join(f"{name}: {reason}" for name, reason in self._unused.items())

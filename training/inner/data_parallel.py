@@ -151,13 +151,13 @@ class LeadingTrainer(RankTrainer):
 
     def _next_batches(self) -> list[Batch]:
         reader = self.reader
-        batch = self.spec.train.batch
+        batch, batches = self._steps
         self._order = StepOrder(
             step=self.step,
             idle_steps=self.idle_steps,
             stage=self.stage,
             swarm_gain=self.swarm_gain,
-            sequences=[reader.take(batch).tolist() for _ in range(self._accumulate)] if reader else None,
+            sequences=[reader.take(batch).tolist() for _ in range(batches)] if reader else None,
             loss_scale=self.precision.loss_scale if self.precision.dtype == "fp16" else None,
             changed=self._changed,
         )

@@ -8,7 +8,6 @@ from typing import Any, TypeAlias
 
 import torch
 from blake3 import blake3
-from msgspec import UNSET
 from torch import Tensor
 from torch.nn import functional as F
 
@@ -19,6 +18,7 @@ from gossamer.training.inner.learner import HeldOutSample
 from gossamer.training.inner.loss import logit_chunks, summed_loss
 from gossamer.training.inner.tasks import Task
 from gossamer.training.spec.sections import TrainSpec
+from gossamer.training.spec.step_plan import StepPlan
 
 SAMPLE_SHARE = 1 / 160
 """The size of the held-out sample relative to what a member trains on. A forward pass costs about 40% of a training
@@ -81,7 +81,7 @@ def held_out_sample(
     ``named`` turns flat weights, or None for the live weights, into the model's tensors.
     """
     require_held_out(task)
-    trained_rows = train.steps * train.batch * (1 if train.accumulate is UNSET else train.accumulate)
+    trained_rows = StepPlan.of(train).sequences_until(train.steps)
     rows_max = SAMPLE_TARGETS_MAX * train.batch // task.batch_tokens
     rows = max(1, min(round(SAMPLE_SHARE * trained_rows), rows_max))
     piece_rows = max(1, min(train.batch, rows // SAMPLE_PIECES_MIN))

@@ -46,8 +46,9 @@ from gossamer.training.inner.evaluation import held_out_accuracy, held_out_loss,
 from gossamer.training.inner.execution import micro_batches, rows_in
 from gossamer.training.inner.lazy_copy import COPY_BLOCK, PendingCopies
 from gossamer.training.inner.learner import HeldOutSample, SliceReport, Snapshot, UpdateReport, check_values
-from gossamer.training.inner.loss import accumulate_gradient, logit_chunks, summed_loss
+from gossamer.training.inner.loss import logit_chunks, summed_loss
 from gossamer.training.inner.memory.memory_plan import MemoryPlan, out_of_memory_remedy
+from gossamer.training.inner.objective import MeanLoss, Objective
 from gossamer.training.inner.open_step import OpenStep, OpenUpdate
 from gossamer.training.inner.optimizers import build_optimizer, rate_in_run, step_in_parts
 from gossamer.training.inner.precision import HALF_DTYPES, SCALE_MAX, SCALE_MIN, MixedPrecision
@@ -72,6 +73,7 @@ from gossamer.training.serialization import read_safetensors, safetensors_parts
 from gossamer.training.spec.models import HuggingFaceSpec
 from gossamer.training.spec.run_spec import RunSpec
 from gossamer.training.spec.sections import WhitenedSpec
+from gossamer.training.spec.step_plan import StepPlan
 from gossamer.training.tokens.shards.reader import reader_of
 
 CHECKPOINT_FORMAT = "2"
@@ -146,15 +148,15 @@ class Trainer:
         self._bind()
         self._prepare_updates(plan)
         self._pending_copies = PendingCopies()
-        self._accumulate = 1 if spec.train.accumulate is UNSET else spec.train.accumulate
         self._remedy = out_of_memory_remedy(self.device.type, plan)
         use_bf16 = spec.train.precision == "auto" and gpu_multiplies_bf16(self.device)
         autocast = plan.autocast if plan else "bf16" if use_bf16 else None
         self.precision = MixedPrecision(self._model, self.device, autocast)
         self._runner = BatchRunner(
-            self._model, self.precision, plan, batch=spec.train.batch, accumulate=self._accumulate
+            self._model, self.precision, plan, batch=self._steps.batch, accumulate=self._steps.batches
         )
         self.compilation = self._runner.compilation
+        self._objective: Objective = MeanLoss(self._model, self.precision, self.compilation)
         if autocast == "fp16":
             self._runner.within_memory(self._check_fp16_range)
         self._runner.check_device(task.batch_tokens)
@@ -222,6 +224,11 @@ class Trainer:
         )
 
     @property
+    def _steps(self) -> StepPlan:
+        """It follows ``spec``, which the planner replaces in order to time several batch sizes."""
+        return StepPlan.of(self.spec.train)
+
+    @property
     def unit(self) -> str:
         """The unit of ``tokens`` and of losses: ``byte``, ``token`` or ``example``."""
         return self.task.unit
@@ -257,7 +264,7 @@ class Trainer:
         """Return whether the next step's data is ready. What follows it is prepared in the background."""
         if self.reader is None or self.is_within_step:
             return True
-        return self.reader.prepare(self.spec.train.batch * self._accumulate)
+        return self.reader.prepare(self._steps.sequences)
 
     @property
     def is_within_step(self) -> bool:
@@ -275,7 +282,7 @@ class Trainer:
         self.idle_steps += steps
 
     def _take_step(self) -> tuple[Tensor, Tensor] | None:
-        """Take one step on the mean loss over all accumulated batches, or continue a suspended one.
+        """Take one step, or continue a suspended one.
 
         Return the summed loss and the target count, or None if the step is suspended.
         """
@@ -293,10 +300,10 @@ class Trainer:
         return OpenStep(batches, counts, reading, scaled_rate(rate, self.swarm_gain), self.swarm_gain)
 
     def _next_batches(self) -> list[Batch]:
-        indices = range(self._accumulate)
+        batch, batches = self._steps
         if self.reader is None:
-            return [self.task.batch(self.step * self._accumulate + index) for index in indices]
-        return [self.task.batch_of(self.reader.take(self.spec.train.batch)) for _ in indices]
+            return [self.task.batch(self.step * batches + index) for index in range(batches)]
+        return [self.task.batch_of(self.reader.take(batch)) for _ in range(batches)]
 
     def _own_share(self, batches: Sequence[Batch]) -> Sequence[Batch]:
         return batches
@@ -316,10 +323,7 @@ class Trainer:
         return not passes
 
     def _finish_gradient(self, step: OpenStep) -> Tensor:
-        """Make the gradient that of the mean loss, and return the summed loss."""
-        if len(step.batches) > 1:
-            self._gradient.mul_(step.divisor / step.target_counts.sum().clamp(min=1))
-        return sum(step.losses, torch.zeros((), device=self.device))
+        return self._objective.finish(self._gradient, step)
 
     def _begin_update(self, step: OpenStep) -> OpenUpdate | None:
         """Return None if the gradient has overflowed in fp16, and must be computed again."""
@@ -352,9 +356,7 @@ class Trainer:
         return SizePolicy.of_weights(self._live.nbytes).copies_while_training
 
     def _add_gradient(self, batch: Batch, divisor: Tensor) -> Tensor:
-        """Accumulate the gradient of the summed loss divided by ``divisor``, and return the undivided loss."""
-        loss_of = self.compilation.summed_loss
-        return accumulate_gradient(self._model, loss_of, batch, self.precision, divisor)
+        return self._objective.backward(batch, divisor)
 
     def compile(self, *, only_if_faster: bool) -> str | None:
         """Train with ``torch.compile`` if it gives the same gradient. Otherwise return the reason."""
@@ -377,7 +379,7 @@ class Trainer:
 
     def _trial(self) -> list[Tensor]:
         """Return the loss of a fixed micro-batch of every size that a step has, and a sample of their gradient."""
-        share = self._own_share([self.task.batch(0)] * self._accumulate)
+        share = self._own_share([self.task.batch(0)] * self._steps.batches)
         by_rows = {rows_in(part): part for batch in share for part in micro_batches(batch, self._runner.rows)}
         targets = sum(part[1].numel() for part in by_rows.values())
         divisor = torch.tensor(TRIAL_HEADROOM * targets, device=self.device)

@@ -24,6 +24,7 @@ from gossamer.training.models.streaming.base_reader import decoder_layers_path
 from gossamer.training.spec.models import CustomSpec, GptSpec, HuggingFaceSpec, MlpSpec
 from gossamer.training.spec.run_spec import RunSpec
 from gossamer.training.spec.sections import MuonSpec, WhitenedSpec
+from gossamer.training.spec.step_plan import StepPlan
 
 OVERFLOW_IN_FP16 = ("gemma", "recurrent_gemma", "gpt_oss")
 """Prefixes of model types whose activations can exceed the range of fp16. The trainer detects any others."""
@@ -129,7 +130,7 @@ def workload_of(spec: RunSpec, config: str | None = None) -> Workload | None:
     assert not isinstance(model, CustomSpec)
     if isinstance(model, MlpSpec):
         return None
-    accumulate = 1 if spec.train.accumulate is UNSET else spec.train.accumulate
+    accumulate = StepPlan.of(spec.train).batches
     uses_muon = isinstance(spec.optimizer, MuonSpec)
     if isinstance(model, GptSpec):
         return _gpt_workload(model, spec.train.batch, accumulate, uses_muon=uses_muon)

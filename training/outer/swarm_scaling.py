@@ -15,11 +15,10 @@ import statistics
 from collections import deque
 from collections.abc import Sequence
 
-from msgspec import UNSET
-
 from gossamer.training.spec.models import CustomSpec, MlpSpec
 from gossamer.training.spec.run_spec import RunSpec
 from gossamer.training.spec.sections import NesterovSpec, nesterov_rate_max
+from gossamer.training.spec.step_plan import StepPlan
 
 FULL_GAIN_STEPS = 16
 """Up to this many steps between merges, the swarm has its full gain."""
@@ -50,10 +49,8 @@ def momentum_share(spec: RunSpec, weights: Sequence[int], dispersion: float = 1.
         return min(1.0, adapted_momentum(dispersion, len(weights)) / spec.outer.momentum)
     if not scales_with_swarm(spec):
         return 1.0
-    batch_tokens = spec.train.batch * (
-        1 if isinstance(spec.model, MlpSpec | CustomSpec) else spec.model.context
-    )
-    step_tokens = batch_tokens * (1 if spec.train.accumulate is UNSET else spec.train.accumulate)
+    context = 1 if isinstance(spec.model, MlpSpec | CustomSpec) else spec.model.context
+    step_tokens = StepPlan.of(spec.train).sequences * context
     by_interval = spec.model_shards * statistics.median_high(weights) / (FULL_MOMENTUM_STEPS * step_tokens)
     by_contributors = (effective_contributors(weights) - 1) / (FULL_MOMENTUM_CONTRIBUTORS - 1)
     return min(1.0, by_interval) * min(1.0, by_contributors)

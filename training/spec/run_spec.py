@@ -71,6 +71,7 @@ from gossamer.training.spec.shared_data import (
     check_mixture,
     first_share,
 )
+from gossamer.training.spec.step_plan import StepPlan
 
 FORMAT = 4
 """Version of the canonical form. It is part of the run id, and other versions are rejected."""
@@ -262,7 +263,7 @@ class RunSpec(Section, frozen=True):
     def step_tokens(self) -> int:
         """The tokens in one member's step. Only for language models."""
         assert isinstance(self.model, GptSpec | HuggingFaceSpec)
-        return self.train.batch * (self.train.accumulate or 1) * self.model.context
+        return StepPlan.of(self.train).sequences * self.model.context
 
     @property
     def stores_momentum(self) -> bool:

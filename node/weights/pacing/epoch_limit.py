@@ -16,10 +16,10 @@ from typing import NamedTuple
 from gossamer.gossip.merge.history.chain import MergeChain
 from gossamer.gossip.merge.messages import MergeRecord
 from gossamer.gossip.merge.rules.record import MergeRound
-from gossamer.node.estimates.time_remaining import sequences_per_step
 from gossamer.node.rules.weighting import weighting_of
 from gossamer.training.outer.unequal_steps import TOKEN_LEAD_AMONG_STRANGERS
 from gossamer.training.spec.run_spec import RunSpec
+from gossamer.training.spec.step_plan import StepPlan
 
 RECENT_MERGES = 5
 """The merges from which the swarm's speed is estimated. Their median ignores a member's return with much work."""
@@ -43,7 +43,7 @@ class EpochLimit:
         self._local = local
         self._epochs_for = spec.epochs_for
         self._total = spec.train.steps
-        self._steps_per_epoch = sequences / sequences_per_step(spec)
+        self._steps_per_epoch = sequences / StepPlan.of(spec.train).sequences
         self._among_strangers = bool(spec.merge.newcomers)
         self._weighting = weighting_of(spec)
         if self._among_strangers:

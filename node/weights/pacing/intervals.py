@@ -19,6 +19,7 @@ from gossamer.node.status import PaceLimit
 from gossamer.node.weights.pacing.schedule import MemberProgress
 from gossamer.p2p.transport import PeerId
 from gossamer.training.spec.run_spec import RunSpec
+from gossamer.training.spec.step_plan import StepPlan
 
 OVERHEAD_BYTES_PER_PEER = 8 << 10
 """The records, manifests and heartbeats that one merge costs, for each other member."""
@@ -133,7 +134,7 @@ def step_parts(spec: RunSpec) -> int:
 
     A trainer serves merges between the batches of a step, and needs a new step only once in a rotation.
     """
-    return min(spec.model_shards, spec.train.accumulate or 1)
+    return min(spec.model_shards, StepPlan.of(spec.train).batches)
 
 
 @dataclass(frozen=True, slots=True)

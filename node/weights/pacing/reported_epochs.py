@@ -14,10 +14,11 @@ from __future__ import annotations
 import statistics
 from collections.abc import Collection, Iterable
 
-from gossamer.node.estimates.time_remaining import STEPS_PER_S_MIN, sequences_per_step
+from gossamer.node.estimates.time_remaining import STEPS_PER_S_MIN
 from gossamer.node.progress.readings import Reading
 from gossamer.p2p.transport import PeerId
 from gossamer.training.spec.run_spec import RunSpec
+from gossamer.training.spec.step_plan import StepPlan
 
 READING_LEAD_AMONG_FRIENDS = 100
 """A friend's reading counts toward the epochs with at most this many times the median speed."""
@@ -27,7 +28,7 @@ class ReportedEpochs:
     """One member's count of the reading. ``sequences`` is the size of an epoch."""
 
     def __init__(self, spec: RunSpec, sequences: int) -> None:
-        self._batch = sequences_per_step(spec)
+        self._batch = StepPlan.of(spec.train).sequences
         self._epochs_for = spec.epochs_for
         self._sequences = sequences
         self._lead_max = (

@@ -18,12 +18,13 @@ from typing import NamedTuple
 import msgspec
 
 from gossamer.common.limits import DEFAULT_LIMITS
-from gossamer.node.estimates.time_remaining import STEPS_PER_S_MIN, sequences_per_step
+from gossamer.node.estimates.time_remaining import STEPS_PER_S_MIN
 from gossamer.node.progress.readings import Reading, sequences_read
 from gossamer.node.weights.pacing.schedule import MemberProgress
 from gossamer.p2p.transport import PeerId
 from gossamer.training.data.sharing import EPOCHS_RATIO_MAX
 from gossamer.training.spec.run_spec import RunSpec
+from gossamer.training.spec.step_plan import StepPlan
 
 SLOWDOWN_AMONG_STRANGERS = 4
 """The default of ``train.slowdown_max`` in a run that anyone can join."""
@@ -160,7 +161,7 @@ class SharePace:
     def __init__(self, spec: RunSpec, known: KnownShares | None = None) -> None:
         """Without ``known``, a share is forgotten as soon as no member reads it."""
         self._known = known
-        self._total, self._batch = spec.train.steps, sequences_per_step(spec)
+        self._total, self._batch = spec.train.steps, StepPlan.of(spec.train).sequences
         self._has_earlier_reading = bool(spec.train.continues)
         self._wait_s_max = spec.merge.wait_s_max
         self.slowdown_max = slowdown_max_of(spec)
