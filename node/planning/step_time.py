@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import contextlib
 import dataclasses
-import gc
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
@@ -26,6 +25,7 @@ from gossamer.node.trainer.compiling import compile_model, wants_compilation
 from gossamer.training.data.batches.corpus import Corpus
 from gossamer.training.data.documents import Text
 from gossamer.training.data.loading.location import DataLocation
+from gossamer.training.devices.allocator import release_unused_models
 from gossamer.training.devices.compiler import compiler_obstacle
 from gossamer.training.devices.selection import resolve_device
 from gossamer.training.devices.speed import TIMED_CALLS_MIN, median_s
@@ -142,11 +142,7 @@ def _freeing(device: torch.device) -> Iterator[None]:
         yield
     finally:
         if device.type != "cpu":
-            torch.compiler.reset()  # Compiled code can refer to the model.
-            gc.unfreeze()  # An import may have frozen the model, see ``large_imports``.
-            gc.collect()
-        if device.type in ("cuda", "mps"):
-            torch.get_device_module(device).empty_cache()
+            release_unused_models(device)
 
 
 def _on_sample(spec: RunSpec, work: Workload, folder: Path) -> tuple[RunSpec, TaskData]:

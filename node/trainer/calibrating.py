@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import gc
 import tempfile
 from collections.abc import Callable
 from dataclasses import replace
@@ -26,7 +25,7 @@ from gossamer.node.shared_data.location import mixed_location, source_location
 from gossamer.node.trainer.building import data_location, load_task
 from gossamer.node.trainer.other_ranks import use_device
 from gossamer.training.data.loading.location import DataLocation
-from gossamer.training.devices.allocator import empty_cache
+from gossamer.training.devices.allocator import release_unused_models
 from gossamer.training.devices.selection import resolve_device
 from gossamer.training.inner.memory.memory_plan import smaller_weights_remedy
 from gossamer.training.models.pretrained import Pretrained
@@ -55,8 +54,7 @@ async def _with_subspace(
     assert spec.one_byte
     if not (root := calibrated_earlier(home, spec)):
         data = await in_thread(_calibrate, spec, config, home, origins, show)
-        gc.collect()
-        empty_cache(resolve_device(config.device))
+        release_unused_models(resolve_device(config.device))
         trim_heap()
         root = (await manifest_of(data))[0].root.hex()
         with home.translate_errors():

@@ -6,6 +6,7 @@ machine can hold without swapping, and it keeps buffers and a compiled graph for
 
 from __future__ import annotations
 
+import gc
 import os
 import platform
 import re
@@ -70,8 +71,12 @@ def limit_allocator(device: torch.device) -> None:
         torch.cuda.set_per_process_memory_fraction(min(1.0, allowed / total), device.index or 0)
 
 
-def empty_cache(device: torch.device) -> None:
-    """Release cached memory, which the next memory plan would otherwise count as used."""
+def release_unused_models(device: torch.device) -> None:
+    """Free the memory of discarded models, which the next memory plan would otherwise count as used."""
+    if "torch._dynamo" in sys.modules:
+        torch.compiler.reset()  # Compiled code can refer to a model.
+    gc.unfreeze()  # An import may have frozen a model, see ``large_imports``.
+    gc.collect()
     if release := getattr(torch.get_device_module(device.type), "empty_cache", None):
         release()
 

@@ -1,7 +1,9 @@
 """Limits on the memory of GPUs, and pinned host memory. The driver is a fake."""
 
 import contextlib
+import gc
 import mmap
+import weakref
 from types import SimpleNamespace
 
 import pytest
@@ -67,8 +69,8 @@ def test_only_an_apple_gpus_cache_is_emptied(monkeypatch):
         allocator.trim_cache(MPS, step)
         allocator.trim_cache(CUDA, step)
     assert len(calls) == 2
-    allocator.empty_cache(MPS)
-    allocator.empty_cache(torch.device("cpu"))
+    allocator.release_unused_models(MPS)
+    allocator.release_unused_models(torch.device("cpu"))
     assert len(calls) == 3
 
 
@@ -127,3 +129,14 @@ def test_memory_that_cannot_be_pinned_is_pageable_with_one_warning(
     assert list(driver) == [each.data_ptr() for each in buffers[:count]]
     assert [len(each) for each in buffers] == [100] * 4
     assert ["cannot pin" in entry["event"] for entry in log_entries] == [True]
+
+
+def test_a_model_is_released_even_if_a_large_import_has_frozen_it():
+    model = torch.nn.Linear(1, 1)
+    model.forward = model.forward  # A reference cycle, as in a model that takes packed inputs.
+    reference = weakref.ref(model)
+    gc.freeze()
+    del model
+    allocator.release_unused_models(torch.device("cpu"))
+    gc.freeze()
+    assert reference() is None
