@@ -70,13 +70,13 @@ def memory_needed(machine: DeviceCapabilities, workload: Workload, plan: MemoryP
         weights -= round(STATE_BYTES * workload.trained * (1 - workload.state_share))
     step = _weight_copies(workload, plan) + _activation_bytes(machine, workload, plan)
     step = max(step, muon.temporary_bytes(workload.orthogonalized))
-    if machine.shares_system_memory:
-        if (
-            plan.stream_from
-        ):  # The self-test holds a third layer. A GPU would refuse that, but a system swaps.
-            step = max(step, _layer_sizes(workload, plan)[0]) + _staging_bytes(machine, workload, plan)
-        return weights + step + host_memory_needed(workload, plan)
-    return weights + max(step, _evaluation_bytes(machine, workload, plan))
+    if machine.device != "cpu":
+        step = max(step, _evaluation_bytes(machine, workload, plan))
+    if not machine.shares_system_memory:
+        return weights + step
+    if plan.stream_from:  # The self-test holds a third layer. A GPU would refuse that, but a system swaps.
+        step = max(step, _layer_sizes(workload, plan)[0]) + _staging_bytes(machine, workload, plan)
+    return weights + step + host_memory_needed(workload, plan)
 
 
 def host_memory_needed(workload: Workload, plan: MemoryPlan) -> int:
@@ -183,12 +183,11 @@ def _activation_bytes(machine: DeviceCapabilities, workload: Workload, plan: Mem
 
 
 def _evaluation_bytes(machine: DeviceCapabilities, workload: Workload, plan: MemoryPlan) -> int:
-    """Evaluating a merge copies its weights to the device. With adapters, one sequence's activations count too."""
+    """Evaluating a merge copies its weights to the device, and processes at least one sequence."""
     weights = 4 * workload.trained
-    if not workload.frozen:
-        return weights
     _, temporary = _layer_bytes_per_token(machine, workload, plan)
-    logits = _logit_bytes(workload, workload.context, is_trained=False)
+    chunks = math.ceil(workload.context / chunk_tokens(workload.vocabulary))
+    logits = _logit_bytes(workload, math.ceil(workload.context / chunks), is_trained=False)
     loss = workload.context * workload.width * OUTSIDE_LAYERS_BYTES + logits
     return weights + max(workload.context * temporary, loss)
 
