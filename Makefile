@@ -2,7 +2,7 @@
 SHELL := /bin/bash
 .SHELLFLAGS := -euo pipefail -c
 .DELETE_ON_ERROR:
-.PHONY: install wheels demo docs test test-system test-slow test-gpu test-windows test-cpus test-lowest test-newest test-transformers check unit system stand-in bench experiments one-byte-tuning worth campaign homes clean
+.PHONY: install wheels demo docs test test-system test-slow test-gpu test-cuda cuda-environment test-windows test-cpus test-lowest test-newest test-transformers check unit system stand-in bench experiments one-byte-tuning worth campaign homes clean
 
 # Without cached bytecode, every test process would compile all test files and parts of transformers again.
 unexport PYTHONDONTWRITEBYTECODE
@@ -12,6 +12,7 @@ VENV := .venv
 BIN := $(VENV)/bin
 READY := $(VENV)/.ready
 DOCS_VENV ?= .venv-docs
+CUDA_VENV ?= .venv-cuda
 WHEELS_VENV := .venv-wheels
 PIP := $(BIN)/python -m pip install --quiet --disable-pip-version-check --no-compile
 # Python compiles the few modules that are needed from these folders on first use.
@@ -52,6 +53,15 @@ test-slow: $(READY)  ## longer sweeps of what the other two cover; takes hours
 
 test-gpu: $(READY)  ## the device tests and a speed comparison on this machine's GPU, as a report to send us
 	@$(BIN)/python -m benchmarks.throughput.gpu_report $(WITH_DEVICES)
+
+# For some cards or cases: make test-cuda CARDS=rtx-2070 ARGS='-k streamed'
+test-cuda: CARDS ?= $(shell $(PYTHON) -B -c 'from tests.cuda.cards import CARDS; print(*CARDS)')
+test-cuda: cuda-environment  ## the trainer on cuda without a GPU, against a driver that computes nothing; Linux only
+	@status=0; for card in $(CARDS); do echo "== $$card"; \
+		OMP_NUM_THREADS=1 $(CUDA_VENV)/bin/python -m tests.cuda $$card pytest -qs -p no:logging --confcutdir tests/cuda tests/cuda $(ARGS) || status=1; \
+	done; exit $$status
+
+cuda-environment: $(CUDA_VENV)/.ready
 
 test-cpus: PLATFORMS := manylinux_2_28_x86_64 manylinux_2_28_aarch64
 test-cpus: wheels  ## the kernels of the Linux wheels give equal results on ARM and older x86 CPUs, under qemu
@@ -134,12 +144,19 @@ homes: $(READY)  ## three homes behind NAT routers fine-tune a model, in network
 	$(BIN)/python -m benchmarks.homes.walkthrough $(ARGS)
 
 clean:
-	rm -rf $(VENV) .venv-lowest .venv-newest .venv-transformers .venv-windows .venv-docs $(WHEELS_VENV) build dist site demo swarm *.egg-info .pytest_cache .mypy_cache .ruff_cache .import_linter_cache .hypothesis
+	rm -rf $(VENV) .venv-lowest .venv-newest .venv-transformers .venv-windows .venv-docs $(CUDA_VENV) $(WHEELS_VENV) build dist site demo swarm *.egg-info .pytest_cache .mypy_cache .ruff_cache .import_linter_cache .hypothesis
 
 $(DOCS_VENV)/.ready: pyproject.toml constraints.txt
 	test -x $(DOCS_VENV)/bin/python || $(PYTHON) -m venv $(DOCS_VENV)
 	$(DOCS_VENV)/bin/python -c 'import tomllib; print(*tomllib.load(open("pyproject.toml", "rb"))["project"]["optional-dependencies"]["docs"], sep="\n")' > $(DOCS_VENV)/requirements.txt
 	$(DOCS_VENV)/bin/python -m pip install --quiet --disable-pip-version-check --no-compile -c constraints.txt -r $(DOCS_VENV)/requirements.txt
+	touch $@
+
+# Like the README's command, this installs the newest versions that pyproject.toml allows. PyPI's torch is a CUDA build.
+$(CUDA_VENV)/.ready: pyproject.toml
+	test -x $(CUDA_VENV)/bin/python || $(PYTHON) -m venv $(CUDA_VENV)
+	$(CUDA_VENV)/bin/python -m pip install --quiet --disable-pip-version-check uv
+	$(CUDA_VENV)/bin/uv pip install --quiet --upgrade --python $(CUDA_VENV)/bin/python -r pyproject.toml --extra huggingface pytest pytest-timeout pytest-trio
 	touch $@
 
 $(WHEELS_VENV)/.ready: constraints.txt

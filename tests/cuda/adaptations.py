@@ -1,0 +1,70 @@
+"""All changes to modules under the empty driver.
+
+The self-tests that compare two results of the device pass unchanged, because every result reads as ones. Those that
+compare with the CPU, or that expect particular values, still run here, but their verdicts are replaced.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import defaultdict
+
+from tests.cuda.cards import current_card
+
+
+def _torch(torch) -> None:
+    from tests.cuda import values
+
+    values.install()
+    if current_card().capability < 75:  # Such a card would have the CUDA 12 build.
+        torch._C._cuda_getArchFlags = lambda: "sm_60 sm_70 sm_75"
+    if current_card().is_on_windows:
+        torch.backends.cuda.enable_flash_sdp(False)
+
+
+def _variable_length_attention(module) -> None:
+    def missing(*_, **__):
+        raise RuntimeError("USE_FLASH_ATTENTION was not enabled for build.")
+
+    if current_card().is_on_windows:
+        module.varlen_attn = missing
+
+
+def _allocator(module) -> None:
+    module.has_windows_driver = lambda: current_card().is_on_windows
+
+
+def _head_check(module) -> None:
+    module.TOLERANCES = defaultdict(lambda: math.inf)
+
+
+def _device_check(module) -> None:
+    module.UPDATE_TOLERANCE = math.inf
+
+
+def _packed_inputs(module) -> None:
+    """Assume a model like Llama, which isolates packed documents and does not transform its logits."""
+    token_influence, probe_output_head = module.token_influence, module.probe_output_head
+
+    def influence_of_own_document(model, logits_of):
+        first, second = token_influence(model, logits_of)
+        return (0 * first, second) if model.device.type == "cuda" else (first, second)
+
+    def linear_head(model, run):
+        probed, layer = probe_output_head(model, run), model.get_output_embeddings()
+        if not layer.weight.is_cuda:
+            return probed
+        trained = getattr(layer, "token_deltas", None)
+        return module.OutputHead(layer.weight, layer.bias, deltas=trained and (trained.index, trained.weight))
+
+    module.token_influence, module.probe_output_head = influence_of_own_document, linear_head
+
+
+ADAPTATIONS = {
+    "torch": _torch,
+    "torch.nn.attention.varlen": _variable_length_attention,
+    "gossamer.training.devices.allocator": _allocator,
+    "gossamer.training.inner.checks.head_check": _head_check,
+    "gossamer.training.inner.checks.device_check": _device_check,
+    "gossamer.training.models.forward.packed_inputs": _packed_inputs,
+}

@@ -1,0 +1,38 @@
+"""The cards that the empty driver can imitate."""
+
+from __future__ import annotations
+
+import os
+from dataclasses import dataclass
+
+CARD_VARIABLE = "EMPTY_DRIVER_CARD"
+
+
+@dataclass(frozen=True)
+class Card:
+    name: str
+    capability: int
+    """The compute capability times ten."""
+    free_gib: float
+    """What the desktop and the CUDA context leave."""
+    processors: int
+    is_on_windows: bool = False
+    """PyTorch has no FlashAttention there, and the trainer limits its own allocator."""
+
+    @property
+    def can_compile(self) -> bool:
+        """Triton does not support older cards, and this machine has only its build for Linux."""
+        return self.capability >= 70 and not self.is_on_windows
+
+
+CARDS = {
+    "rtx-4090": Card("GeForce RTX 4090", 89, free_gib=23, processors=128),
+    "rtx-5070": Card("GeForce RTX 5070", 120, free_gib=10.8, processors=48, is_on_windows=True),
+    "rtx-3060-ti": Card("GeForce RTX 3060 Ti", 86, free_gib=7, processors=38, is_on_windows=True),
+    "rtx-2070": Card("GeForce RTX 2070", 75, free_gib=7, processors=36),
+    "gtx-1080": Card("GeForce GTX 1080", 61, free_gib=7.5, processors=20),
+}
+
+
+def current_card() -> Card:
+    return CARDS[os.environ[CARD_VARIABLE]]

@@ -1,0 +1,105 @@
+"""Each kind of run trains at full size within its planned memory, and without any fallback."""
+
+import math
+
+import pytest
+import torch
+from msgspec.structs import replace
+
+from benchmarks.memory.models import MODELS, SMOLLM2_360M, continued_pretraining_spec
+from benchmarks.throughput.pretraining_estimate import SizedRun
+from gossamer.training.devices import pinning
+from gossamer.training.one_byte.calibration import calibrate
+from gossamer.training.one_byte.subspace import Subspace
+from gossamer.training.one_byte.subspace_trainer import SubspaceTrainer
+from gossamer.training.spec.defaults import fine_tuning_run
+from gossamer.training.spec.models import HuggingFaceSpec, LoraSpec
+from tests.cuda.members import host_waits, member_of
+
+QWEN3_1_7B = MODELS["Qwen3-0.6B"] | {"hidden_size": 2048, "intermediate_size": 6144}
+WAITS_PER_MICRO_BATCH_MAX = 8
+
+
+def fine_tuning(*, has_adapters=True, one_byte=False):
+    model = HuggingFaceSpec(context=1024, **({"lora": LoraSpec()} if has_adapters else {}))
+    return fine_tuning_run(
+        "cuda", model=model, source="jsonl", parameters=1, accelerated=True, one_byte=one_byte
+    )
+
+
+def test_pretraining(card, tmp_path, log_entries):
+    run = SizedRun.of()
+    member = member_of(run.spec, run.config, tmp_path, compile=card.can_compile)
+    member.train_and_merge()
+
+    has_bf16 = card.capability >= 80
+    assert member.plan.autocast == ("bf16" if has_bf16 else "fp16" if card.capability >= 70 else None)
+    assert member.trainer.compilation.is_on == card.can_compile
+    kernels = {entry["kernel"] for entry in log_entries if "kernel" in entry}
+    assert kernels == {"flash_attention" if has_bf16 and not card.is_on_windows else "efficient_attention"}
+
+    train, before = member.trainer.spec.train, host_waits()
+    member.trainer.run_slice(1)
+    micro_batches = train.accumulate * train.batch / member.plan.rows
+    assert host_waits() - before <= WAITS_PER_MICRO_BATCH_MAX * micro_batches
+
+
+def test_fine_tuning_all_weights(card, tmp_path):
+    config = SMOLLM2_360M if card.free_gib > 10 else SMOLLM2_360M | {"num_hidden_layers": 20}
+    member_of(fine_tuning(has_adapters=False), config, tmp_path).train_and_merge()
+
+
+def test_the_estimate_includes_the_activations_of_an_evaluation(tmp_path):
+    """In fp32 and with checkpointing, a step needs less memory than the evaluation of a merge."""
+    spec = fine_tuning(has_adapters=False)
+    spec = replace(spec, train=replace(spec.train, batch=1, precision="fp32"))
+    member_of(
+        spec, SMOLLM2_360M | {"num_hidden_layers": 20}, tmp_path, checkpoint_activations="on"
+    ).train_and_merge()
+
+
+def test_large_adapters_on_a_4_bit_base(card, tmp_path):
+    config = (
+        MODELS["Qwen3-8B"] if card.free_gib > 20 else MODELS["Qwen3-4B"] if card.free_gib > 10 else QWEN3_1_7B
+    )
+    spec = continued_pretraining_spec(config)
+    spec = replace(spec, train=replace(spec.train, batch=2, accumulate=1))  # Two micro-batches are enough.
+    member = member_of(spec, config, tmp_path, base_precision="4bit")
+    member.train_and_merge()
+    assert (member.plan.base_dtype, member.plan.stream_from) == ("nf4", None)
+
+
+@pytest.mark.parametrize("source", ["ram", "disk"])
+def test_streamed_layers(card, tmp_path, source, monkeypatch):
+    monkeypatch.setattr(pinning, "WINDOWS_SHARE_MAX", math.inf)  # It is a share of this machine's RAM.
+    config = MODELS["Qwen3-14B" if card.free_gib > 20 else "Qwen3-8B"]
+    member = member_of(fine_tuning(), config, tmp_path, base_streaming=source)
+    member.train_and_merge()
+    assert member.plan.stream_from == source
+
+
+def test_one_byte_mode(tmp_path):
+    spec, config = fine_tuning(one_byte=True), MODELS["Qwen3-0.6B"]
+    member = member_of(spec, config, tmp_path, kind=SubspaceTrainer, fast_paths=False)
+    trainer = member.trainer
+    subspace = Subspace(calibrate(trainer, 0, lambda *_: None), trainer.layers, spec.lora)
+    points = subspace.cores(torch.zeros(subspace.size))[None]
+    for trainer.forward_only in (False, True):
+        trainer.use_subspace(subspace)
+        measured = trainer.measure(points, 0, None)
+        assert (measured.gradient is None) == trainer.forward_only
+    member.check_memory()
+
+
+@pytest.mark.parametrize("left_behind", ["weight", "targets"])
+def test_a_tensor_that_is_left_on_the_cpu_fails(tmp_path, left_behind):
+    member = member_of(fine_tuning(), SMOLLM2_360M | {"num_hidden_layers": 2}, tmp_path)
+    task = member.trainer.task
+    if left_behind == "weight":
+        norm = task.model.model.norm
+        norm.weight = torch.nn.Parameter(norm.weight.cpu(), requires_grad=False)
+    else:
+        tensors = task._tensors
+        task._tensors = lambda packed: (tensors(packed)[0], tensors(packed)[1].cpu())
+    with pytest.raises(RuntimeError, match="same device"):
+        member.train_and_merge()
