@@ -23,10 +23,10 @@ from tokenizers import ByteLevelBPETokenizer
 from gossamer.node.base.base import spec_based_on
 from gossamer.node.base.random_base import spec_with_random_base
 from gossamer.node.home.config import NodeConfig
-from gossamer.node.planning.continued_rate import rate_share
 from gossamer.node.planning.length import with_warmup_for
 from gossamer.node.planning.new_run import plan_run
 from gossamer.node.planning.request import RunRequest
+from gossamer.node.runs.lineage import rate_share
 from gossamer.training.data.loading.location import DataLocation
 from gossamer.training.data.sample_chats import sample_chats
 from gossamer.training.inner.trainer import Trainer

@@ -101,6 +101,7 @@ def export(
     a safetensors file.
     """
     from gossamer.node.model.export_request import Export
+    from gossamer.node.runs.dependent_runs import detach_bases
 
     if branch is not None and weights_kind(which) != "anchor":
         raise typer.BadParameter(
@@ -127,6 +128,7 @@ def export(
     format_flags += ["--run", chosen.id.hex()[:16]] if chosen else []
     format_flags += ["--branch", str(branch)] if branch else []
     common.show_log()
+    dependent = detach_bases(common.home, out, chosen.id if chosen else common.home.remembered_run())
     with common.activity(WRITING), _showing_progress(out):
         answer, is_running = _write(common, request, chosen)
     if _modified_ns(out) == before:
@@ -145,6 +147,11 @@ def export(
     common.print(answer, escape("\n".join(_summary(answer, weights_kind(which)))))
     for note in (*answer.get("notes", ()), *_format_notes(Path(answer["path"]))):
         common.warn(f"warning  {note}")
+    for name in dependent:
+        common.warn(
+            f"warning  this replaced the base model of the run {name}, which keeps its own copy\n"
+            f"         if you have exported its adapters, export them again: gossamer export --run {name} --out FOLDER"
+        )
     _warn_of_other_weights(common, answer, format_flags, out, is_running=is_running)
 
 

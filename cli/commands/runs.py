@@ -16,6 +16,7 @@ from gossamer.cli.inputs.run_ids import find_run
 from gossamer.cli.views.status import one_line, plain_table
 from gossamer.common.errors import GossamerError
 from gossamer.common.formatting import format_bytes
+from gossamer.common.system import shell
 from gossamer.common.system.files import delete_tree, unlimited_path
 from gossamer.node.home.folder import AlreadyRunning, Home
 from gossamer.training.spec.models import HuggingFaceSpec, ModelSpec, describe_model
@@ -78,11 +79,16 @@ def remove(
         str, typer.Argument(metavar="RUN", help="The run's name, or at least 8 digits of its id.")
     ],
     yes: Annotated[bool, typer.Option("--yes", "-y", help="Do not ask for confirmation.")] = False,
+    force: Annotated[
+        bool, typer.Option("--force", help="Remove it even if a continued run that has not begun needs it.")
+    ] = False,
 ) -> None:
-    """Delete a run's weights, checkpoints, base model and swarm key from this home.
+    """Delete a run's weights, checkpoints, base model, plan and swarm key from this home.
 
     Exports, your data and the other members are not affected.
     """
+    from gossamer.node.planning.saved_specs import spec_files_of
+    from gossamer.node.runs.continuations import forget_continuation, waiting_continuations
     from gossamer.node.runs.subspace_files import forget_subspace
 
     home = common.home
@@ -94,6 +100,8 @@ def remove(
             why="it is using the run's files",
             fix="stop it: gossamer stop",
         )
+    if not force and (waiting := waiting_continuations(home, past.id)):
+        raise _still_needed(summary, waiting[0])
     if not yes:
         _confirm(summary)
     folder = home.run_folder(past.id)
@@ -101,6 +109,10 @@ def remove(
         if summary.is_last:
             home.forget_run()
         forget_subspace(home, past.spec)
+        if past.own_step:
+            forget_continuation(home, past.spec)
+        for file in spec_files_of(home, past):
+            file.unlink(missing_ok=True)
         if (notes := home.data_notes_folder(past.id)).exists():
             delete_tree(notes)
         delete_tree(folder)
@@ -126,6 +138,17 @@ def describe_stored_run(common: CommandContext, name: str | None) -> None:
         ]
         for label, text in rows:
             common.hint(f"{label:<{7 if result else 5}} {one_line(text)}")
+
+
+def _still_needed(run: RunSummary, spec_file: Path) -> GossamerError:
+    return GossamerError(
+        f"{run.name} was not removed, because {spec_file.name} continues from it",
+        why="until the continued run has trained, it needs this run's weights and its place in the data",
+        fix=[
+            f"start that run first: gossamer run --run {shell.quote(str(spec_file))}",
+            f"or give it up: gossamer runs remove {run.run_id[:16]} --force",
+        ],
+    )
 
 
 def _confirm(run: RunSummary) -> None:
@@ -178,8 +201,10 @@ def _model_text(model: ModelSpec) -> str:
 
 
 def _size_of(folder: Path) -> int:
+    """Return the bytes that deleting ``folder`` would free. A file with other hard links would remain."""
     size = 0
     for path in unlimited_path(folder).rglob("*"):
         with contextlib.suppress(OSError):  # A running node deletes files.
-            size += 0 if path.is_dir() else path.lstat().st_size
+            status = path.lstat()
+            size += 0 if path.is_dir() or status.st_nlink > 1 else status.st_size
     return size

@@ -162,11 +162,14 @@ def continue_last(
         remembered_data,
     )
     from gossamer.node.planning.founder import as_continued
+    from gossamer.node.runs.continuations import note_continuation
+    from gossamer.node.runs.lineage import training_through
     from gossamer.node.runs.past_runs import past_run
     from gossamer.node.runs.run_options import member_options
     from gossamer.node.runs.stored_run import StoredRun
 
     check_not_exists(file)
+    kind = weights_kind(which)
     home, data = common.home, single_data(common, paths)
     past = past_run(home, home.last_run()) if run is None else find_run(home, run)
     if past is not None and data is None and not share_data:
@@ -185,23 +188,24 @@ def continue_last(
     common.show_log(brief=True)
     with home.lock(), home.translate_errors():
         past = trio.run(StoredRun.open, home, past)
+        trained = trio.run(partial(training_through, home, past, is_best=kind == "best"))
+    done = {"live": past.step, "anchor": past.merged_step, "best": past.best_step}[kind]
     with common.activity("measuring the data"):
         if remaining:
-            plan = plan_remaining_run(home, past, request, config, common.doing)
+            plan = plan_remaining_run(home, past, done, trained, request, config, common.doing)
         else:
-            plan = plan_continued_run(home, past, request, config, common.doing)
+            plan = plan_continued_run(home, past, trained, request, config, common.doing)
     with home.lock(), home.translate_errors():
-        spec = trio.run(
-            partial(
-                continue_run, home, past, plan.spec, learning_rate=learning_rate, which=weights_kind(which)
-            )
-        )
+        spec = trio.run(partial(continue_run, home, past, plan.spec, learning_rate=learning_rate, which=kind))
     spec = as_continued(home, spec)
     write_run(file, spec)
+    with home.translate_errors():
+        note_continuation(home, past.id, spec, file)
 
-    before = f"{past.spec.name} ({past.id.hex()[:16]}), {past.progress_text}"
+    progress = past.progress_text if done == past.step else f"{done:,} of {past.spec.train.steps:,} steps"
+    before = f"{past.spec.name} ({past.id.hex()[:16]}), {progress}"
     lines = [
-        f"from     {'' if spec.one_byte else _ORIGINS[weights_kind(which)]}{before}",
+        f"from     {'' if spec.one_byte else _ORIGINS[kind]}{before}",
         *view.plan_lines(plan, request),
     ]
     if remaining:
@@ -212,7 +216,7 @@ def continue_last(
     if past.step < past.spec.train.steps and not (remaining or past.spec.one_byte):
         lines += [
             "note     that run is unfinished, but the schedule starts over",
-            f"         to take only its last {past.spec.train.steps - past.step:,} steps, add --remaining",
+            f"         to take only its last {past.spec.train.steps - done:,} steps, add --remaining",
         ]
     if past.spec.shared_data and not spec.shared_data:
         lines.append(

@@ -53,6 +53,7 @@ from gossamer.node.status import (
 from gossamer.p2p.identity.keys import is_peer_id
 from gossamer.p2p.transport import PeerId
 from gossamer.training.inner.document_losses import DocumentLosses
+from gossamer.training.spec.earlier import EarlierSpec
 
 MERGE_NOW_TIMEOUT_S = 120.0
 
@@ -67,8 +68,10 @@ class NodeHandlers(ContactHandlers):
         results: ResultRecorder,
         name: str,
         attach: Handler,
+        earlier: EarlierSpec | None,
     ) -> None:
         super().__init__(node, name, node.stop)
+        self._earlier = earlier
         self._attach = attach
         self._node = node
         self._mode = node.mode
@@ -179,7 +182,7 @@ class NodeHandlers(ContactHandlers):
         base = await base_files(self._node.runtime.disk)
         measurements = await self._results.wait_measured()
         status = self.snapshot()  # This also brings the history up to date.
-        record = training_record(self._recorder.history, status.curve)
+        record = training_record(self._recorder.history, status.curve, provenance.merge, self._earlier)
         provenance = with_result(
             provenance, weights.hash, self._node.spec, measurements, self._recorder.history
         )

@@ -50,6 +50,7 @@ from gossamer.node.progress.hours import Hours
 from gossamer.node.progress.pause import check_standby, check_trains, starts_paused
 from gossamer.node.result.examples import read_examples
 from gossamer.node.result.storage import read_measurements
+from gossamer.node.runs.lineage import training_before
 from gossamer.node.runs.past_runs import past_run
 from gossamer.node.runs.trained_data import DataRecorder, TrainedData
 from gossamer.node.runtime import NodeOptions, Runtime
@@ -237,7 +238,10 @@ async def _run(
     recorder = await _open_recorder(context, node)
     measurements = await read_measurements(context.disk)
     results = ResultRecorder(node, training.model, recorder.history, measurements, config.measure)
-    commands = NodeHandlers(node, training.model, lobby, recorder, results, config.name, gateway.attach)
+    earlier = await training_before(context.home, context.spec)
+    commands = NodeHandlers(
+        node, training.model, lobby, recorder, results, config.name, gateway.attach, earlier
+    )
     summary = RunSummary(context.spec, config, context.home.adapt_commands)
     data = _data_recorder(context, node, training)
     background: list[Callable[[], Awaitable[None]]] = [

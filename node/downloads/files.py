@@ -33,6 +33,7 @@ from gossamer.node.downloads.disk_space import warn_if_export_would_not_fit
 from gossamer.node.downloads.subjects import MODEL, Subject
 from gossamer.node.home.folder import BASE_FOLDER
 from gossamer.training.models.formats.base_weights import BaseError
+from gossamer.training.models.formats.original_folder import note_original
 from gossamer.training.models.formats.weight_files import RESTORE_BASE
 from gossamer.training.models.pretrained import SEGMENT_BYTES, Pretrained, WeightsFile
 
@@ -114,7 +115,10 @@ def check_weight_files(folder: Path, pretrained: Pretrained) -> None:
             raise BaseError(
                 f"the base model's file {path.resolve()} {problem}",
                 why="the trained weights are intact, but they apply only to the exact model that the run started from",
-                fix=["put the original file back", f"or {RESTORE_BASE}"],
+                fix=[
+                    "put the original file back, or name its new folder: gossamer run --base FOLDER",
+                    f"or {RESTORE_BASE}",
+                ],
             )
 
 
@@ -252,6 +256,8 @@ class ModelFolder(SegmentFolder):
                     fix="remove --base, and base_path in config.toml, so that the model is downloaded",
                 )
             await self.resume(file)
+        if own is not None:
+            note_original(self.path, own)
         free_after = self.check_free_space()
         if self.missing:
             warn_if_export_would_not_fit(size, free_after)
@@ -313,13 +319,13 @@ def _write_at(path: Path, start: int, data: bytes) -> None:
 
 
 def _link(source: Path, target: Path) -> None:
-    """Make ``source`` available at ``target``, copying only if the file system cannot link."""
+    """Make ``source`` available at ``target``. A hard link keeps it there if the original is moved or replaced."""
     delete_when_free(target)
     source = source.resolve()
-    if not source.is_relative_to(target.parents[2].resolve()):
-        link_or_copy(source, target)
-        return
     try:
-        os.link(source, target)  # The source is in another run's folder, which may be deleted at any time.
+        os.link(source, target)
     except OSError:
-        shutil.copyfile(source, target)
+        if source.is_relative_to(target.parents[2].resolve()):  # Another run may be removed at any time.
+            shutil.copyfile(source, target)
+        else:
+            link_or_copy(source, target)

@@ -88,24 +88,26 @@ class RunHistory(msgspec.Struct):
     def label(self, peer: str) -> str:
         return member_label(peer, self.members.get(peer, KnownMember()).name)
 
-    def tokens_of(self, peer: str) -> int | None:
-        """Merge records also count the tokens of members that left before this node joined."""
+    def tokens_of(self, peer: str, height: int | None = None) -> int | None:
+        """Return the tokens of ``peer`` up to the merge at ``height``, without those that were rolled back."""
+        # Merge records also count the tokens of members that left before this node joined.
         counts = self.members.get(peer, KnownMember()).tokens, self.counter.current.tokens.get(peer)
-        return max((count for count in counts if count is not None), default=None)
+        tokens = max((count for count in counts if count is not None), default=None)
+        return tokens and round(tokens * self.counter.kept_share(peer, height))
 
-    def contribution_of(self, peer: str) -> MemberContribution:
-        tally, known = self.counter.current, self.members.get(peer, KnownMember())
-        counted = tally.members.get(peer, MemberTally())
+    def contribution_of(self, peer: str, height: int | None = None) -> MemberContribution:
+        known = self.members.get(peer, KnownMember())
+        counted = self.counter.current.members.get(peer, MemberTally())
         return MemberContribution(
             peer=peer,
             name=known.name,
-            tokens=self.tokens_of(peer),
+            tokens=self.tokens_of(peer, height),
             merges=counted.merges,
-            share=counted.weight / tally.weight if tally.weight else 0.0,
+            share=self.counter.share_of(peer, height),
             epochs=known.epochs,
         )
 
-    def contributions(self) -> Contributions | None:
+    def contributions(self, height: int | None = None) -> Contributions | None:
         """Return the largest contributions and this node's own, or None before the first merge."""
         tally = self.counter.current
         if not tally.merges:
@@ -118,13 +120,13 @@ class RunHistory(msgspec.Struct):
             merges=tally.height,
             merges_counted=tally.merges,
             member_count=len(peers),
-            members=[*map(self.contribution_of, listed)],
+            members=[self.contribution_of(peer, height) for peer in listed],
             finished_without=[*map(self.label, self.finished_without)],
         )
 
     def _weight_of(self, peer: str) -> float:
         counted = self.counter.current.members.get(peer)
-        return 0.0 if counted is None else counted.weight
+        return 0.0 if counted is None else counted.kept
 
 
 HISTORY_FILE = StoredFile(PATH, RunHistory, SEALED_JSON)

@@ -18,15 +18,23 @@ from gossamer.gossip.merge.messages import CommittedRecord, MergeRecord
 from gossamer.gossip.merge.rules.record import MergeRound, included_members, record_hash
 from gossamer.gossip.merge.rules.validation import has_majority
 from gossamer.gossip.merge.rules.weighting import Weighting
+from gossamer.node.history.marks import Marks
 
 MEMBERS_MAX = DEFAULT_LIMITS.members_max
 """Beyond this many members, those with the least weight are dropped. Their weight stays in the total."""
+ROLLBACKS_MAX = 32
 
 
 class MemberTally(msgspec.Struct):
     merges: int = 0
     weight: float = 0.0
     """The sum of the member's weights in the merges that accepted its contribution."""
+    rolled_back: float = 0.0
+    """The part of ``weight`` that rollbacks have removed from the model."""
+
+    @property
+    def kept(self) -> float:
+        return self.weight - self.rolled_back
 
 
 class Tally(msgspec.Struct):
@@ -39,8 +47,10 @@ class Tally(msgspec.Struct):
     members: dict[str, MemberTally] = {}
     tokens: dict[str, int] = {}
     """Each member's tokens at ``head``, if records count work."""
+    rollbacks: list[tuple[int, int]] = []
+    """The heights of the latest rollbacks, each with the height to which it returned."""
 
-    def add(self, record: MergeRecord, round_: MergeRound | None, weighting: Weighting) -> None:
+    def add(self, record: MergeRecord, round_: MergeRound | None, weighting: Weighting, marks: Marks) -> None:
         """Count ``record``. ``round_`` is None if its parent is not held, and no member then counts as new."""
         round_ = round_ or MergeRound.genesis(record.run)
         weights = weighting.credited(record, round_.members, round_.standings)
@@ -57,10 +67,18 @@ class Tally(msgspec.Struct):
         self.head, self.height = record_hash(record), record.height
         self.merges += 1
         self.weight += sum(weights.values())
+        if record.review and record.review.rollback_height == record.height:
+            self._roll_back(record.review.restores, marks)
         if len(self.members) > MEMBERS_MAX:
             self.members = dict(
                 heapq.nlargest(MEMBERS_MAX, self.members.items(), lambda item: item[1].weight)
             )
+
+    def _roll_back(self, height: int, marks: Marks) -> None:
+        self.rollbacks = [*self.rollbacks, (self.height, height)][-ROLLBACKS_MAX:]
+        if marks.kept:  # The histories of earlier releases have none.
+            for peer, member in self.members.items():
+                member.rolled_back = max(0.0, member.weight - marks.weight_at(height, peer))
 
     def keep_merges(self, branch: Tally, record: MergeRecord) -> None:
         """Do not count fewer merges than ``branch`` if ``record`` has combined it, which itself counts as only one."""
@@ -84,6 +102,24 @@ class MergeCounter(msgspec.Struct):
     settled: Tally = msgspec.field(default_factory=Tally)
     """Trails ``current`` by half of the retained records, so that it precedes any recent fork."""
     split: Split | None = None
+    marks: Marks = msgspec.field(default_factory=Marks)
+
+    def share_of(self, peer: str, height: int | None = None) -> float:
+        """Return the member's part of the model after the merge at ``height``, by default the last."""
+        tally = self.current
+        removed = sum(member.weight - self._kept(each, height) for each, member in tally.members.items())
+        total = tally.weight - removed
+        return min(1.0, self._kept(peer, height) / total) if total > 0 else 0.0
+
+    def kept_share(self, peer: str, height: int | None = None) -> float:
+        """Return how much of the member's merged training is in the model after the merge at ``height``."""
+        weight = self.current.members.get(peer, MemberTally()).weight
+        return self._kept(peer, height) / weight if weight else 1.0
+
+    def _kept(self, peer: str, height: int | None) -> float:
+        if height is None or height >= self.current.height or not self.marks.kept:
+            return self.current.members.get(peer, MemberTally()).kept
+        return self.marks.weight_at(height, peer)
 
     def follow(self, chain: MergeChain, weighting: Weighting) -> None:
         """Bring ``current`` up to the head of ``chain``, which must be fully loaded."""
@@ -97,11 +133,14 @@ class MergeCounter(msgspec.Struct):
         for committed in records[position.get(self.current.head, 0) :]:
             round_ = chain.round_after(committed.record.parent)
             self._track_split(committed, round_)
-            self.current.add(committed.record, round_, weighting)
+            self.current.add(committed.record, round_, weighting, self.marks)
+            self.marks.add(
+                self.current.height, {peer: each.kept for peer, each in self.current.members.items()}
+            )
             self.current.keep_merges(before, committed.record)
         for committed in records[position.get(self.settled.head, 0) : len(records) // 2]:
             round_ = chain.round_after(committed.record.parent)
-            self.settled.add(committed.record, round_, weighting)
+            self.settled.add(committed.record, round_, weighting, self.marks)
 
     def _fall_back(self, position: dict[bytes, int], *, oldest_height: int) -> None:
         """Restart from the newest tally that is on the chain or, failing that, from one older than its records."""

@@ -1,26 +1,43 @@
-"""Converts a run's history into what the model card shows."""
+"""Converts a run's history, and that of the runs before it, into what the model card shows."""
 
 from __future__ import annotations
 
-from gossamer.node.history.run_history import RunHistory
-from gossamer.node.status import CurvePoint, HeldOutCurve
+from dataclasses import replace
+
+from gossamer.gossip.presence.names import member_label, trusted_name
+from gossamer.node.history.run_history import MEMBERS_LISTED_MAX, RunHistory
+from gossamer.node.status import CurvePoint, HeldOutCurve, MergeReport
 from gossamer.training.publish.model_card import HeldOutPoint, MemberRow, TrainingCurve, TrainingRecord
+from gossamer.training.spec.earlier import EarlierSpec
 
 
-def training_record(history: RunHistory, held_out: HeldOutCurve | None) -> TrainingRecord:
-    """Return a copy of the figures, which another thread may read while the node runs."""
-    label = history.label
-    contributions, tally = history.contributions(), history.counter.current
+def training_record(
+    history: RunHistory,
+    held_out: HeldOutCurve | None,
+    merge: MergeReport | None = None,
+    earlier: EarlierSpec | None = None,
+) -> TrainingRecord:
+    """Return a copy of the figures for the weights of ``merge``, which another thread may read while the node runs."""
+    label, height = history.label, merge.height if merge else None
+    contributions, tally = history.contributions(height), history.counter.current
     members = [] if contributions is None else contributions.members
+    rows = {
+        m.peer: MemberRow(
+            label=label(m.peer), tokens=m.tokens, merges=m.merges, share=m.share, epochs=m.epochs
+        )
+        for m in members
+    }
+    left_out = 0 if contributions is None else contributions.member_count - len(members)
+    tokens = sum(history.tokens_of(peer, height) or 0 for peer in tally.members)
+    credited = _with_earlier(rows, tokens, earlier) if earlier else [*rows.values()]
     return TrainingRecord(
-        members=[
-            MemberRow(label=label(m.peer), tokens=m.tokens, merges=m.merges, share=m.share, epochs=m.epochs)
-            for m in members
-        ],
-        members_left_out=0 if contributions is None else contributions.member_count - len(members),
+        members=credited[:MEMBERS_LISTED_MAX],
+        members_left_out=left_out + len(credited[MEMBERS_LISTED_MAX:]),
         merges=tally.height,
         merges_counted=tally.merges,
-        tokens=sum(history.tokens_of(peer) or 0 for peer in tally.members),
+        tokens=tokens,
+        rollbacks=[each for each in tally.rollbacks if height is None or each[0] <= height],
+        earlier=earlier,
         curves=[TrainingCurve(label(peer), [*c.step], [*c.loss]) for peer, c in history.curves.items()],
         held_out=[] if held_out is None else [*map(_point, held_out.points)],
         best=_point(held_out.best) if held_out and held_out.best and held_out.best_is_clear else None,
@@ -28,6 +45,22 @@ def training_record(history: RunHistory, held_out: HeldOutCurve | None) -> Train
         epochs=history.epochs,
         finished_without=[*map(label, history.finished_without)],
     )
+
+
+def _with_earlier(rows: dict[str, MemberRow], tokens: int, earlier: EarlierSpec) -> list[MemberRow]:
+    """Return the members of all runs by descending share. ``rows`` divide this run's ``tokens``."""
+    total = max(1, tokens + earlier.tokens)
+    merged = {peer: replace(row, share=row.share * tokens / total) for peer, row in rows.items()}
+    for member in earlier.members:
+        label = member_label(member.peer, trusted_name(member.name))
+        row = merged.get(member.peer, MemberRow(label=label, tokens=0, merges=0, share=0.0))
+        merged[member.peer] = replace(
+            row,
+            tokens=(row.tokens or 0) + member.tokens,
+            merges=row.merges + member.merges,
+            share=row.share + member.tokens / total,
+        )
+    return sorted(merged.values(), key=lambda row: -row.share)
 
 
 def _point(point: CurvePoint) -> HeldOutPoint:

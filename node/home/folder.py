@@ -28,6 +28,7 @@ SHORT_FOLDER = Path("/tmp")  # noqa: S108 - TMPDIR and XDG_RUNTIME_DIR differ be
 DAY_TRAFFIC_FILE, EARLIER_TRAFFIC_FILE = "day_traffic.json", "earlier_traffic.json"
 SPEC_FILE = "spec.cbor"
 BASE_FOLDER = "base"
+CONTINUED_FOLDER = "continued"
 _FULL = (errno.ENOSPC, errno.EDQUOT)
 _DENIED = (errno.EACCES, errno.EPERM)
 

@@ -11,7 +11,8 @@ from contextlib import suppress
 import msgspec
 from torch import Tensor
 
-from gossamer.node.home.folder import Home
+from gossamer.node.home.disk import LocalDisk
+from gossamer.node.home.folder import CONTINUED_FOLDER, Home
 from gossamer.node.model.last_result import stored_model
 from gossamer.node.model.one_byte_result import stored_coordinates
 from gossamer.node.model.stored_weights import open_store, stored_weights
@@ -42,7 +43,7 @@ async def continue_run(
         spec = _with_continued_lora(spec, model)
         _, extended = await stored_model(home, run, spec)
         weights = _rearranged(weights, layout, extended)
-    store = await open_store(run.disk)
+    store = await open_store(LocalDisk(home.run_folder(run.id) / CONTINUED_FOLDER))
     start = await store.put(memory_of(weights), owner="start", sync=True)
     spec = msgspec.structs.replace(spec, init="shared", start=start.root.hex())
     if learning_rate is None:

@@ -28,6 +28,7 @@ from gossamer.node.model.one_byte_result import flat_adapters
 from gossamer.node.model.results import with_result, write_result
 from gossamer.node.model.stored_weights import open_store, stored_weights
 from gossamer.node.model.weights import Weights
+from gossamer.node.runs.lineage import training_before
 from gossamer.node.runs.past_runs import PastRun, has_base
 from gossamer.node.runs.program_state import unmerged_tensors
 from gossamer.node.runs.stored_run import StoredRun
@@ -65,6 +66,7 @@ async def export_last(home: Home, run: PastRun, request: Export, plain_completio
         values, provenance = await stored_weights(stored, layout, request.which)
     else:
         values, provenance = await branch_weights(disk, request.branch, trio.to_thread.run_sync)
+    earlier = await training_before(home, run.spec)
     digest = provenance.state or model_hash(run.spec, values)
     return write_result(
         request,
@@ -73,7 +75,7 @@ async def export_last(home: Home, run: PastRun, request: Export, plain_completio
         Weights(unmerged_tensors(home.run_folder(run.id)) | layout.views(values), digest),
         data=DATA_DESCRIPTIONS[str(run.spec.data.__struct_config__.tag)],
         provenance=with_result(provenance, digest, run.spec, stored.measurements, history),
-        record=training_record(history, provenance.curve.summary()),
+        record=training_record(history, provenance.curve.summary(), provenance.merge, earlier),
         base_files=await base_files(disk),
         plain_completions=has_plain_completions(run.spec, model, plain_completions),
     )

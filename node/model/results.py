@@ -97,6 +97,7 @@ def write_result(
                 loss_before=result.loss_before if result else None,
                 loss_after=result.loss_after if result else None,
                 sentences=_sentences(result, record) if result else (),
+                has_start=bool(spec.start),
                 merge=None if merge is None else merge.height,
                 record=record,
                 plain_completions=plain_completions,

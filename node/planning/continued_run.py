@@ -16,7 +16,6 @@ from gossamer.node.downloads.files import FOLDER
 from gossamer.node.home.config import NodeConfig
 from gossamer.node.home.folder import AlreadyRunning, Home
 from gossamer.node.planning.context import plan_context
-from gossamer.node.planning.continued_rate import with_continued_rate
 from gossamer.node.planning.data_files import (
     DataSummary,
     configured_data,
@@ -31,18 +30,19 @@ from gossamer.node.planning.remaining_run import remaining_spec, with_reading_of
 from gossamer.node.planning.request import RunRequest, with_context, with_traffic_budget
 from gossamer.node.planning.shared_data import DataToShare, stored_location, with_shared_data
 from gossamer.node.planning.text_checks import text_warnings
+from gossamer.node.runs.lineage import continued_rate, with_earlier
 from gossamer.node.runs.past_runs import PastRun, has_model
 from gossamer.node.runs.run_options import load_run_config
-from gossamer.node.runs.stored_run import StoredRun
 from gossamer.training.data.loading.location import DataLocation
 from gossamer.training.data.parsing.columns import Columns
 from gossamer.training.spec import defaults
 from gossamer.training.spec.adapter_pretraining import with_tuning_steps
+from gossamer.training.spec.earlier import EarlierSpec
 from gossamer.training.spec.models import HuggingFaceSpec
 from gossamer.training.spec.pretraining import is_pretraining
-from gossamer.training.spec.recipe_rules import rules_of
+from gossamer.training.spec.recipe_rules import LATEST, rules_of
 from gossamer.training.spec.run_spec import RunSpec, needs_program
-from gossamer.training.spec.sections import JsonlDataSpec, StdlibDataSpec, TextDataSpec
+from gossamer.training.spec.sections import JsonlDataSpec, StdlibDataSpec, TextDataSpec, with_learning_rate
 from gossamer.training.tokens.run_rules import may_shard, with_run_rules
 
 
@@ -85,9 +85,12 @@ def remembered_data(home: Home, past: PastRun) -> tuple[Path | None, Columns | N
 
 
 def plan_continued_run(
-    home: Home, past: PastRun, request: RunRequest, config: NodeConfig, doing: Doing
+    home: Home, past: PastRun, trained: EarlierSpec, request: RunRequest, config: NodeConfig, doing: Doing
 ) -> RunPlan:
-    """Fit the spec of ``past`` to the data and the length of ``request``. Raises GossamerError."""
+    """Fit the spec of ``past`` to the data and the length of ``request``. Raises GossamerError.
+
+    ``trained`` describes the weights that the new run starts from.
+    """
     keeps_data = past.spec.shared_data is not None and request.data is None
     has_same_data = keeps_data or _is_own_data_of(home, past, request.data)
     earlier = _with_reader(past.spec, has_same_data=has_same_data)
@@ -111,10 +114,12 @@ def plan_continued_run(
     has_epochs_max = request.length.epochs is not None or (keeps_data and not request.length.is_given)
     if not has_epochs_max:
         length = length.with_usual_epochs_max()
-    spec = with_continued_rate(length.spec, home, past)
+    spec = length.spec
+    if is_pretraining(past.spec) and is_pretraining(spec):  # Fine-tunes keep their rate.
+        spec = replace(spec, optimizer=with_learning_rate(spec.optimizer, continued_rate(spec, trained)))
     if (has_same_data or _shares_same_files(past.spec, spec)) and _has_same_sequences(past.spec, spec):
         spec = with_reading_of(past, spec)
-    spec = _with_budget(spec, past.spec, request)
+    spec = with_earlier(_with_budget(spec, past.spec, request), trained)
     return RunPlan(dataclasses.replace(length, spec=spec), context=context, warnings=warnings)
 
 
@@ -160,9 +165,8 @@ def _with_reader(spec: RunSpec, *, has_same_data: bool) -> RunSpec:
         return spec
     recipe = spec.data.split_recipe or spec.recipe
     rules = rules_of(recipe)
-    if (
-        rules.reads_published_corpora or not rules.has_unified_reader
-    ):  # For the latter, see ``_with_split_of``.
+    has_latest_reader = rules.reader == rules_of(LATEST).reader
+    if has_latest_reader or not rules.has_unified_reader:  # For the latter, see ``_with_split_of``.
         return spec
     return replace(spec, data=replace(spec.data, split_recipe=recipe if has_same_data else UNSET))
 
@@ -192,10 +196,16 @@ def _as_fine_tune(spec: RunSpec, earlier: str, data: DataSummary, request: RunRe
 
 
 def plan_remaining_run(
-    home: Home, past: StoredRun, request: RunRequest, config: NodeConfig, doing: Doing
+    home: Home,
+    past: PastRun,
+    done: int,
+    trained: EarlierSpec,
+    request: RunRequest,
+    config: NodeConfig,
+    doing: Doing,
 ) -> RunPlan:
-    """Plan the rest of ``past``. Raises GossamerError."""
-    spec = _with_budget(remaining_spec(past, request), past.spec, request)
+    """Plan the rest of ``past``, from weights that have ``done`` steps. Raises GossamerError."""
+    spec = with_earlier(_with_budget(remaining_spec(past, done, request), past.spec, request), trained)
     if request.data is not None:
         resolve_data_path(spec, request.data, {})
     location = (

@@ -8,23 +8,22 @@ from gossamer.common.errors import GossamerError, UsageError
 from gossamer.node.planning.length import with_warmup_for
 from gossamer.node.planning.request import RunRequest
 from gossamer.node.planning.shared_data import with_shared_data
+from gossamer.node.runs.lineage import rate_reached
 from gossamer.node.runs.past_runs import PastRun
-from gossamer.node.runs.stored_run import StoredRun
-from gossamer.training.inner.optimizers import learning_rate
 from gossamer.training.spec.run_spec import RunSpec
 from gossamer.training.spec.sections import CONTINUED_RUNS_MAX, decay_share_of, with_learning_rate
 
 
-def remaining_spec(past: StoredRun, request: RunRequest) -> RunSpec:
-    """Return the spec for the rest of ``past``. It keeps the recipe, on which the data's order depends."""
-    spec, done, total = past.spec, past.step, past.spec.train.steps
+def remaining_spec(past: PastRun, done: int, request: RunRequest) -> RunSpec:
+    """Return the spec for ``past`` after step ``done``. It keeps the recipe, on which the data's order depends."""
+    spec, total = past.spec, past.spec.train.steps
     _check(spec, done, request)
     if (shared := spec.shared_data) and shared.epochs:
         left = 1 - done / total
         most = shared.swarm_epochs_max and shared.swarm_epochs_max * left
         spec = with_shared_data(spec, replace(shared, epochs=shared.epochs * left, swarm_epochs_max=most))
     spec = with_reading_of(past, spec)
-    reached = learning_rate(spec.optimizer, total, max(done, spec.optimizer.warmup_steps))
+    reached = rate_reached(spec, done)
     final = spec.optimizer.learning_rate * spec.optimizer.min_rate_fraction
     optimizer = replace(
         with_learning_rate(spec.optimizer, reached), min_rate_fraction=min(1.0, final / reached)

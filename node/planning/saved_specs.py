@@ -21,10 +21,10 @@ from gossamer.node.home.folder import Home
 from gossamer.node.planning.founder import as_requested
 from gossamer.node.planning.request import RunRequest
 from gossamer.node.planning.spec_file import write_run
-from gossamer.node.runs.past_runs import past_runs
-from gossamer.node.runs.run_options import fixed_path
+from gossamer.node.runs.past_runs import PastRun, past_runs
+from gossamer.node.runs.run_options import fixed_path, read_options
 from gossamer.node.shared_data.origins import remember_origins
-from gossamer.training.spec.run_spec import NAME_PATTERN, RunSpec
+from gossamer.training.spec.run_spec import NAME_PATTERN, RunSpec, load_run_spec, run_id
 from gossamer.training.spec.sizes import size_text
 
 NEVER_IMPLIED = frozenset({"--share-data", "--from-scratch", "--size", "--full", "--one-byte", "--mix"})
@@ -158,6 +158,15 @@ def save_spec(home: Home, request: RunRequest, spec: RunSpec) -> Path:
     write_run(file, as_requested(home, request, spec))
     file.with_suffix(".json").write_bytes(msgspec.json.encode(_Note.of(request)))
     return file
+
+
+def spec_files_of(home: Home, run: PastRun) -> list[Path]:
+    """Return the saved spec with which ``run`` began and its request, unless the spec was edited since."""
+    file = home.specs_folder / f"{run.spec.name}.toml"
+    with contextlib.suppress(GossamerError):
+        if read_options(home, run.id).spec_file == run_id(load_run_spec(file)).hex():
+            return [file, file.with_suffix(".json")]
+    return []
 
 
 def _written(home: Home) -> Iterator[tuple[Path, _Note]]:

@@ -45,6 +45,7 @@ ABOUT = {
     "exchange": "The steps between merges or exchanges.",
     "merge": "How merges are checked, and how long they wait for stragglers.",
     "outer": "The outer optimizer, which applies the members' average.",
+    "earlier": "The training behind the initial weights, for the model card. Everyone who joins the run can read it.",
 }
 ABOUT_OWN_DATA = {
     "text": "Each member supplies its own text with --data PATH (a file or a folder). It never leaves the machine.",

@@ -128,7 +128,7 @@ def _parts(history: RunHistory) -> list[MemberPart]:
     """Return the members whose training is in the model: this one, then the others by descending share."""
     tally = history.counter.current
     if tally.weight:
-        shares = {peer: member.weight / tally.weight for peer, member in tally.members.items()}
+        shares = {peer: history.counter.share_of(peer) for peer in tally.members}
     else:
         tokens = {peer: member.tokens for peer, member in history.members.items() if member.tokens}
         total = sum(tokens.values())
@@ -143,7 +143,8 @@ def _parts(history: RunHistory) -> list[MemberPart]:
 
 def _merged_tokens(history: RunHistory, peer: str) -> int | None:
     """Where merge records count tokens, leave out those that never reached the model."""
-    return history.counter.current.tokens.get(peer, history.tokens_of(peer))
+    counted = history.counter.current.tokens.get(peer)
+    return history.tokens_of(peer) if counted is None else round(counted * history.counter.kept_share(peer))
 
 
 def _members_text(members: list[MemberPart], history: RunHistory, unit: str, own: str) -> str:

@@ -16,7 +16,7 @@ from msgspec import UNSET
 
 from gossamer.gossip.blobs.manifests import FOLDER as BLOBS
 from gossamer.gossip.merge.history.chain import RECORDS
-from gossamer.node.home.folder import BASE_FOLDER, SPEC_FILE, Home
+from gossamer.node.home.folder import BASE_FOLDER, CONTINUED_FOLDER, SPEC_FILE, Home
 from gossamer.node.state.checkpoints import FOLDER, checkpoint_step_of
 from gossamer.training.spec.models import HuggingFaceSpec
 from gossamer.training.spec.run_spec import RunSpec, SpecError, run_id, spec_from_bytes
@@ -73,11 +73,17 @@ def continued_run(home: Home, spec: RunSpec) -> PastRun | None:
     holders = [
         past
         for past in past_runs(home)
-        if past.id.hex() in (spec.train.continues or ())[-1:]
-        or any((home.run_folder(past.id) / BLOBS).glob(f"{spec.start}-*"))
+        if past.id.hex() in (spec.train.continues or ())[-1:] or _blob_files(home, past.id, spec.start)
     ]
     # Other runs with the same start hold those weights too.
     return min(holders, key=lambda past: past.spec.start == spec.start, default=None)
+
+
+def _blob_files(home: Home, run: bytes | None, root: str) -> list[Path]:
+    """Return the files of the blob ``root`` in the folder of ``run``, or of any run."""
+    folder = "*" if run is None else home.run_folder(run).name
+    stores = (BLOBS, f"{CONTINUED_FOLDER}/{BLOBS}")
+    return [file for store in stores for file in home.runs_folder.glob(f"{folder}/{store}/{root}-*")]
 
 
 def _newest_step(folder: Path) -> int:
@@ -97,7 +103,7 @@ def copy_base_from_past_runs(home: Home, spec: RunSpec) -> None:
     for root in wanted:
         if any(blobs.glob(f"{root}-*")):
             continue
-        for source in home.runs_folder.glob(f"*/{BLOBS}/{root}-*"):
+        for source in _blob_files(home, None, root):
             blobs.mkdir(mode=0o700, parents=True, exist_ok=True)
             with contextlib.suppress(FileExistsError):
                 try:

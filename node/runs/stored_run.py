@@ -11,6 +11,7 @@ from dataclasses import dataclass
 from gossamer.common.limits import Limits
 from gossamer.gossip.disk import Disk
 from gossamer.gossip.merge.history.chain import MergeChain
+from gossamer.gossip.merge.messages import CommittedRecord
 from gossamer.node.curve.history import CURVE_FILE, Curve
 from gossamer.node.curve.outcome import OUTCOME_FILE, Outcome
 from gossamer.node.history.run_history import RunHistory, read_history
@@ -84,10 +85,30 @@ class StoredRun(PastRun):
 
     @property
     def _merged_fraction(self) -> float:
-        head, points = self.chain.head_record, Schedule.of(self.spec).merge_points
-        if head is None or not head.record.point or not points:
+        return self._fraction_at(self.chain.head_record)
+
+    def _fraction_at(self, merge: CommittedRecord | None) -> float:
+        points = Schedule.of(self.spec).merge_points
+        if merge is None or not merge.record.point or not points:
             return 0.0
-        return points[min(head.record.point, len(points)) - 1]
+        return points[min(merge.record.point, len(points)) - 1]
+
+    @property
+    def merged_step(self) -> int:
+        """The place of the last merge in the schedule."""
+        return round(self._merged_fraction * self.spec.train.steps) or self.step
+
+    @property
+    def best_step(self) -> int:
+        """The place of the best merge in the schedule, or that of the run if it has none."""
+        if (best := self.curve.best) is None:
+            return self.step
+        if self.spec.schedule.preset != "adaptive":
+            return min(best.point.step, self.step)
+        fraction = self._fraction_at(self.chain.get(bytes.fromhex(best.report.record)))
+        if not fraction and self.tokens_merged:  # The chain retains only recent records.
+            fraction = self._merged_fraction * best.tokens / self.tokens_merged
+        return min(round(fraction * self.spec.train.steps) or best.point.step, self.step)
 
     @property
     def progress_text(self) -> str:

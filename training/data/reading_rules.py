@@ -32,15 +32,19 @@ class ReadingRules:
     """Overlap is also found in text that has neither periods nor line breaks."""
     repeats_start_tokens: bool = True
     """Every sequence of a long text begins with the tokenizer's start tokens."""
+    cleans_corpora: bool = True
+    """Copies of validation and test files are not learned, and neither are a corpus's headers, ids and indexes."""
 
     def announces(self, change: str) -> bool:
         corrections = self.announced_corrections
         return corrections is None or any(correction.value == change for correction in corrections)
 
 
-CURRENT_RULES = ReadingRules(version=4, announced_corrections=())
+CURRENT_RULES = ReadingRules(version=5, announced_corrections=())
+FOURTH_RULES = replace(CURRENT_RULES, version=4, cleans_corpora=False)
+"""For recipe 5."""
 THIRD_RULES = replace(
-    CURRENT_RULES,
+    FOURTH_RULES,
     version=3,
     recognizes_corpora=False,
     splits_at_separators=False,
@@ -66,4 +70,6 @@ FIRST_RULES = replace(
     finds_records_in_text=False,
     keeps_repeated_records=False,
 )
-RULES_BY_VERSION = {rules.version: rules for rules in (FIRST_RULES, SECOND_RULES, THIRD_RULES, CURRENT_RULES)}
+RULES_BY_VERSION = {
+    rules.version: rules for rules in (FIRST_RULES, SECOND_RULES, THIRD_RULES, FOURTH_RULES, CURRENT_RULES)
+}

@@ -14,6 +14,7 @@ from pathlib import Path
 from msgspec import UNSET
 
 from gossamer.common.coverage import apart_text, epochs_text
+from gossamer.training.spec.earlier import EarlierSpec
 from gossamer.training.spec.models import HuggingFaceSpec
 from gossamer.training.spec.shared_data import SharedDataSpec
 
@@ -59,7 +60,11 @@ class TrainingRecord:
     merges_counted: int = 0
     """The merges that ``members`` covers."""
     tokens: int = 0
-    """The tokens that the contributors report having trained on."""
+    """The tokens that the contributors report having trained on, as far as the exported weights hold them."""
+    rollbacks: Sequence[tuple[int, int]] = ()
+    """The merges that were rollbacks, each with the merge to which it returned."""
+    earlier: EarlierSpec | None = None
+    """The runs before this one. ``members`` covers them, and the other fields do not."""
     curves: Sequence[TrainingCurve] = ()
     held_out: Sequence[HeldOutPoint] = ()
     best: HeldOutPoint | None = None
@@ -86,6 +91,8 @@ class ModelCard:
     loss_after: float | None = None
     sentences: Sequence[str] = ()
     """The result in plain text, without capitals or periods."""
+    has_start: bool = False
+    """True if the run began with weights that were trained before."""
     merge: int | None = None
     """The number of the exported merge; None for a member's own weights."""
     record: TrainingRecord = TrainingRecord()
@@ -122,6 +129,7 @@ def write_card(
         f"\n{part}\n"
         for part in (
             *notes,
+            *_earlier_section(card.record.earlier),
             *_result_section(card),
             *_loss_section(card.record, has_result=card.loss_after is not None),
             *_members_section(card.record, has_own_data=card.shared is None),
@@ -216,7 +224,7 @@ def _facts(card: ModelCard, model: HuggingFaceSpec, base: BaseModel) -> Iterator
         yield "Revision of that data", card.shared.revision
     if (epochs := card.record.epochs) is not None:
         yield "Amount of that data read", epochs_text(epochs)
-    yield "Training tokens of all members", f"{_tokens_of(card):,}"
+    yield from _training_facts(card)
     for name, loss in (("before", card.loss_before), ("after", card.loss_after)):
         if loss is not None:
             yield f"Held-out loss {name}", f"{loss:.4f} per token"
@@ -227,8 +235,35 @@ def _facts(card: ModelCard, model: HuggingFaceSpec, base: BaseModel) -> Iterator
         yield "Best merge", f"{best.merge:,}, at step {best.step:,} ({which})"
 
 
+def _training_facts(card: ModelCard) -> Iterator[tuple[str, str]]:
+    earlier = card.record.earlier
+    yield "Training tokens of all members", f"{_tokens_of(card) + (earlier.tokens if earlier else 0):,}"
+    if earlier:
+        yield "Of those, in earlier runs", f"{earlier.tokens:,}"
+    elif card.has_start:
+        yield (
+            "Earlier training",
+            "not included: the run began with trained weights, of which it has no record",
+        )
+    if rollbacks := card.record.rollbacks:
+        spans = ", ".join(f"{restored + 1:,} to {height:,}" for height, restored in rollbacks)
+        yield "Rolled back, and not counted", f"merges {spans}"
+
+
+def _earlier_section(earlier: EarlierSpec | None) -> Iterator[str]:
+    if earlier and earlier.runs:
+        yield "## Earlier runs"
+        yield "The model was trained in these runs first. The losses on this page cover only the last run."
+        yield "\n".join(
+            f"* {_escaped(run.name)} ({run.id[:16]}): {run.tokens:,} tokens. Data: {_escaped(run.data)}."
+            for run in earlier.runs
+        )
+
+
 def _tokens_of(card: ModelCard) -> int:
-    """Return the tokens behind the exported weights. The members' own counts apply only to the last merge."""
+    """Return this run's tokens behind the exported weights. The sum that merges declare includes rollbacks."""
+    if card.record.rollbacks:
+        return card.record.tokens
     return max(card.tokens, card.record.tokens) if card.merge == card.record.merges else card.tokens
 
 
@@ -292,7 +327,7 @@ def _members_section(record: TrainingRecord, *, has_own_data: bool) -> Iterator[
         scope = f"the {record.merges_counted:,} of {record.merges:,} merges that the exporting member saw"
     yield (
         "Members report their own names, token counts and data read. Share is a member's part of the merged"
-        f" tokens. Merges and shares cover {scope}."
+        f" tokens. Merges and shares cover {scope}{', and the earlier runs' if record.earlier else ''}."
     )
 
 

@@ -26,6 +26,7 @@ from gossamer.training.models.adapters import lora, token_deltas
 from gossamer.training.models.definition.attachments import is_attachment
 from gossamer.training.models.definition.pretrained_config import CONFIG
 from gossamer.training.models.definition.towers import is_multimodal
+from gossamer.training.models.formats.original_folder import original_folder
 from gossamer.training.models.loading import pretrained_weights
 from gossamer.training.models.loading.adapter_folder import ADAPTER_CONFIG, ADAPTER_WEIGHTS
 from gossamer.training.models.pretrained import EXTRA_FILES
@@ -97,8 +98,7 @@ def _base_folder(task: TunedModel) -> Path | None:
     """Return a folder from which transformers loads the base model: the user's own, or else the node's copy."""
     if task.folder is None:
         return None
-    original = task.pretrained.weights_in(task.folder)[0].resolve().parent
-    return original if (original / CONFIG).is_file() else task.folder.resolve()
+    return original_folder(task.pretrained.weights_in(task.folder)[0])
 
 
 def _write_adapter(folder: Path, task: TunedModel, weights: Mapping[str, Tensor]) -> None:
@@ -149,7 +149,7 @@ def check_not_overwritten(out: Path, base_files: Sequence[Path]) -> None:
     # transformers prefers a single file of weights to the shards next to it.
     shards = [path for path in paths if path.with_name(pretrained_weights.INDEX).exists()]
     paths += [path.with_name(pretrained_weights.WEIGHTS) for path in shards]
-    # On Windows, the node's files are hard links to the originals.
+    # The node's files are usually hard links to the originals.
     originals = [(out / file.name if out.is_dir() else out, file) for file in base_files if file.exists()]
     is_linked = any(original.exists() and original.samefile(file) for original, file in originals)
     if is_linked or any(path.is_relative_to(out.resolve()) for path in paths):

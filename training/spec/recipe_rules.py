@@ -50,8 +50,8 @@ class RecipeRules:
     """Streamed data begins with a small sample, is read window by window, and has its JSON arrays divided."""
     has_unified_reader: bool = True
     """Whole and sharded data share their refusals and their held-out rule, which keeps overlapping records together."""
-    reads_published_corpora: bool = True
-    """Data is read by the fourth version of the reading rules."""
+    reader: int = 5
+    """The version of the rules for reading data, if ``has_current_reader``."""
     ends_by_merged_work: bool = True
     """Epochs of shared data are counted in the chain's tokens, instead of the reading that heartbeats report."""
     reading_lead_among_strangers: int = 8
@@ -88,6 +88,8 @@ class RecipeRules:
     paces_merges_by_writes: bool = True
     has_traffic_budgets: bool = True
     """The planner gives a run a traffic budget."""
+    records_earlier_runs: bool = True
+    """The spec of a continued run describes the training behind its initial weights."""
     fits_merges_to_length: bool = True
     """A run may have any number of merge points, and their default interval grows with its length."""
     finishes_on_request: bool = True
@@ -110,13 +112,13 @@ class RecipeRules:
 
 
 _SIXTH = RecipeRules()
-_FIFTH = replace(_SIXTH, has_traffic_budgets=False)
+_FIFTH = replace(_SIXTH, has_traffic_budgets=False, records_earlier_runs=False, reader=4)
 _FOURTH = replace(
     _FIFTH,
     draws_portably=False,
     derives_special_ids=False,
     scales_rate_for_narrow_models=False,
-    reads_published_corpora=False,
+    reader=3,
     ends_by_merged_work=False,
     decides_forks_by_heads=False,
     tolerates_early_growth=False,

@@ -19,6 +19,7 @@ from gossamer.common import cbor
 from gossamer.common.errors import Fix, GossamerError, MalformedMessage
 from gossamer.common.schema_errors import explain, with_default_kinds
 from gossamer.common.user_text import UnreadableText, decode_text, parse_toml
+from gossamer.training.spec.earlier import EarlierSpec
 from gossamer.training.spec.models import (
     ONE_BYTE_RANK_MAX,
     CustomSpec,
@@ -153,6 +154,8 @@ class RunSpec(Section, frozen=True):
     """Add this section to train in one-byte mode. It replaces `optimizer`, `schedule`, `exchange`, `merge`
     and `outer`, which must then be omitted.
     """
+    earlier: EarlierSpec | UnsetType = UNSET
+    """In a continued run, the training behind `start`."""
 
     def __post_init__(self) -> None:
         if isinstance(self.model, MlpSpec) != isinstance(self.data, NpzDataSpec):
@@ -353,6 +356,7 @@ class RunSpec(Section, frozen=True):
             Feature("train.sampling in one-byte mode", 5, bool(one_byte and self.train.sampling)),
             Feature("model.lora.train_rows", 6, bool(lora and lora.train_rows)),
             Feature("data.measure_forgetting", 6, self.measures_forgetting),
+            Feature("earlier", 6, bool(self.earlier)),
             Feature("stewards", 6, bool(self.stewards)),
             Feature("schedule.traffic_bytes_max", 6, bool(self.schedule.traffic_bytes_max)),
         ]

@@ -9,7 +9,7 @@ from msgspec import UNSET
 from gossamer.training.data.documents import DataError
 from gossamer.training.data.loading.location import DataLocation
 from gossamer.training.data.parsing.columns import Columns
-from gossamer.training.data.reading_rules import CURRENT_RULES, RULES_BY_VERSION, THIRD_RULES
+from gossamer.training.data.reading_rules import RULES_BY_VERSION
 from gossamer.training.data.splits.held_out import A_TENTH, HeldOutSize
 from gossamer.training.spec.models import HuggingFaceSpec
 from gossamer.training.spec.recipe_rules import rules_of
@@ -57,7 +57,7 @@ def with_source_rules(location: DataLocation, spec: RunSpec, shared: SharedDataS
         )
     return replace(
         location,
-        rules=CURRENT_RULES if reading.reads_published_corpora else THIRD_RULES,
+        rules=RULES_BY_VERSION[reading.reader],
         held_out=HeldOutSize(share, data.held_out_bytes),
         context=spec.model.context if isinstance(spec.model, HuggingFaceSpec) else None,
     )

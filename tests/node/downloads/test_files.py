@@ -55,7 +55,9 @@ async def test_local_files_are_linked_and_served(tmp_path: Path, model: tuple[Pa
     await member.folder.fill_from_local(pretrained, own=directory, elsewhere=[])
     assert not member.folder.missing
     assert member.is_complete(directory)
-    assert all((member.folder.path / file.name).is_symlink() for file in pretrained.weights)
+    assert all(
+        (member.folder.path / file.name).samefile(directory / file.name) for file in pretrained.weights
+    )
     assert (member.folder.path / "tokenizer.json").is_file()
     for file in pretrained.weights:
         data = (directory / file.name).read_bytes()

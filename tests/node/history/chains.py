@@ -4,6 +4,7 @@ from msgspec.structs import replace
 
 from gossamer.common.limits import Limits
 from gossamer.gossip.merge.history.chain import MergeChain
+from gossamer.gossip.merge.messages import Review
 from gossamer.gossip.merge.rules.record import MergeRound
 from gossamer.netsim.world.disk import SimDisk
 from tests.gossip.merge.rules.records import committed, record_on
@@ -16,6 +17,14 @@ def new_chain():
     return MergeChain(
         SimDisk(), run=RUN, limits=Limits(merge_records_kept=RETAINED, merge_records_kept_max=RETAINED)
     )
+
+
+def rolled_back(before, height):
+    """Return the records ``before``, followed by one that returns to the merge at ``height``."""
+    weights = {each.peer: each.weight for each in before[-1].record.contributors}
+    record = branch(before, 1, weights)[-1].record
+    review = Review(standings=[], verdicts=[], signatures=[], rollback_height=record.height, restores=height)
+    return [*before, committed(replace(record, review=review), weights)]
 
 
 def branch(before, count, weights, absent=()):

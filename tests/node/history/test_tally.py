@@ -7,11 +7,13 @@ from gossamer.gossip.merge.messages import Review
 from gossamer.gossip.merge.rules.standings import no_standing
 from gossamer.gossip.merge.rules.weighting import Weighting
 from gossamer.node.history import tally
+from gossamer.node.history.marks import Marks
+from gossamer.node.history.run_history import KnownMember, RunHistory
 from gossamer.node.history.tally import MergeCounter
 from gossamer.node.rules.weighting import weighting_of
 from gossamer.training.spec.defaults import default_run
 from tests.gossip.merge.rules.records import PEERS
-from tests.node.history.chains import RETAINED, branch, new_chain
+from tests.node.history.chains import RETAINED, branch, new_chain, rolled_back
 
 A, B, C, D, E = PEERS
 THREE = {A: 10, B: 10, C: 10}
@@ -79,6 +81,30 @@ def test_only_a_member_that_agrees_with_the_others_can_lead(agreement, share):
         record, review=Review(standings=standings, verdicts=[], signatures=[], rollback_height=0, restores=0)
     )
     assert weighting_of(default_run("run")).leading_share(record) == share
+
+
+async def test_rolled_back_merges_and_those_after_the_exported_one_earn_no_credit():
+    good = branch([], 32, {A: 10, B: 10})
+    records = branch(rolled_back(branch(good, 39, {A: 10, C: 10}), 32), 8, {A: 10, B: 10})
+    node = Follower()
+    await node.walk(records)
+    reported = {A: 800, B: 400, C: 400}
+    history = RunHistory(
+        counter=node.counter, members={peer: KnownMember(tokens=count) for peer, count in reported.items()}
+    )
+    credit = {member.peer: (member.tokens, member.share) for member in history.contributions().members}
+    assert credit == {A: (400, 0.5), B: (400, 0.5), C: (0, 0)}
+    assert node.counter.current.rollbacks == [(72, 32)]
+    assert [history.tokens_of(peer, 20) for peer in reported] == [200, 200, 0]
+
+
+def test_marks_stay_few_and_exact_at_round_heights():
+    marks = Marks()
+    for height in range(1, 5001):
+        marks.add(height, {A: height**2})
+    assert len(marks.kept) < 60
+    assert [marks.weight_at(height, A) for height in (2048, 4096, 4999)] == [2048**2, 4096**2, 4999**2]
+    assert marks.weight_at(4000, A) == pytest.approx(4000**2, rel=0.01)
 
 
 async def test_late_joiner_counts_only_the_merges_that_it_received():

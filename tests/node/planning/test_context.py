@@ -19,6 +19,7 @@ from gossamer.node.home.config import NodeConfig
 from gossamer.node.planning import continued_run, length, step_time
 from gossamer.node.planning.length_sample import DOCUMENTS_MAX, LengthSample
 from gossamer.node.planning.request import RunRequest
+from gossamer.node.runs.lineage import NO_TRAINING
 from gossamer.training.data.documents import DataError, Text
 from gossamer.training.devices.capabilities import DeviceCapabilities
 from gossamer.training.inner.evaluation import held_out_loss
@@ -121,7 +122,9 @@ def test_continued_run_gets_a_context_for_its_new_data(run, monkeypatch):
     monkeypatch.setattr(continued_run, "find_local_model", lambda *_: model)
     past = SimpleNamespace(spec=load_run_spec(Path("run.toml")), id=bytes(32))
     request = RunRequest(data=Path("data"), usage=DataOptions(held_out=0.0))
-    plan = continued_run.plan_continued_run(CommandContext().home, past, request, NodeConfig(), print)
+    plan = continued_run.plan_continued_run(
+        CommandContext().home, past, NO_TRAINING, request, NodeConfig(), print
+    )
     assert (plan.spec.model.context, plan.spec.train.batch, plan.length.held_out_bytes) == (1024, 1, 0)
 
 

@@ -6,6 +6,7 @@ import io
 import json
 import lzma
 import random
+import tarfile
 
 import pyarrow
 import pyarrow.parquet
@@ -18,13 +19,17 @@ from gossamer.training.data.loading.corpus_files import SERIES_PROBES
 from gossamer.training.data.loading.location import DataLocation
 from gossamer.training.data.loading.user_data import UserData
 from gossamer.training.data.read_report import ReadReport
-from gossamer.training.data.reading_rules import CURRENT_RULES, THIRD_RULES
+from gossamer.training.data.reading_rules import CURRENT_RULES, FOURTH_RULES, THIRD_RULES
 from gossamer.training.data.splits.held_out import Split
 from tests.training.both_readers import read_both_ways
 
 TEXTS = [f"Việt Nam {number}\n" for number in range(20)]
 ROWS = [{"id": "1", "text": text} for text in TEXTS]
 LINES = "".join(json.dumps(row) + "\n" for row in ROWS).encode()
+WET = "WARC/1.0\nWARC-Type: warcinfo\nContent-Length: 9\n\nSoftware-Info: x\nisPartOf: y\n\n\n" + "".join(
+    f"WARC/1.0\nWARC-Type: conversion\nWARC-Target-URI: http://a.example\nContent-Length: 12\n\n{text}\n\n"
+    for text in TEXTS
+)
 STORIES = "<|endoftext|>\n".join(TEXTS).encode()
 
 
@@ -57,6 +62,7 @@ LAYOUTS = {
     "vi.parquet.xz": lzma.compress(parquet(ROWS)),
     "stories.txt": STORIES,
     "stories.txt.xz": lzma.compress(STORIES.replace(b"\n", b"\r\n")),
+    "CC-MAIN-00000.warc.wet.gz": gzip.compress(WET.replace("\n", "\r\n").encode()),
     "wrapped.txt": "".join(f"<s>\n{text}</s>\n" for text in TEXTS).encode(),
     "AB/wiki_00": "".join(f'<doc id="1" title="a">\n{text}\n</doc>\n' for text in TEXTS).encode(),
 }
@@ -142,3 +148,70 @@ def test_overlap_is_found_without_punctuation(rules, stride, share):
     windows = [Text(text[at : at + 300]) for at in range(0, len(text), stride)]
     # The excerpt at the very beginning of a window is in no other.
     assert Split.of(windows, rules=rules).overlap.trained == pytest.approx(share, abs=0.1)
+
+
+def remarks(folder, source, rules=CURRENT_RULES):
+    report = ReadReport()
+    list(UserData(source, DataLocation(folder, rules=rules), report).documents(report))
+    return "; ".join(report.remarks())
+
+
+SECRET = b'{"text": "secret"}\n'
+COPIES = {
+    **dict.fromkeys(
+        [
+            "test (1).jsonl",
+            "test(2).jsonl",
+            "test - Copy.jsonl",
+            "test - Kopie (2).jsonl",
+            "test copy 2.jsonl",
+            "Copy of test.jsonl",
+            "test (Ada's conflicted copy 2026-01-02).jsonl",
+            "test.jsonl.1",
+            "test.jsonl.bak",
+            "test (1)/part.jsonl",
+        ],
+        2 * SECRET,
+    ),
+    "more.jsonl": SECRET,
+}
+
+
+@pytest.mark.parametrize("name", COPIES)
+def test_a_copy_of_the_test_split_is_not_learned_or_else_reported(tmp_path, name):
+    write(tmp_path, {"train.jsonl": LINES, "test.jsonl": SECRET, name: COPIES[name]})
+    assert learned(tmp_path, "jsonl") == sorted(TEXTS)
+    assert f"copy of a validation or test file: {name}" in remarks(tmp_path, "jsonl", FOURTH_RULES)
+
+
+def test_the_only_training_file_is_learned_even_if_it_is_a_copy(tmp_path):
+    write(tmp_path, {"train.jsonl": LINES, "test.jsonl": LINES})
+    assert learned(tmp_path, "jsonl") == sorted(TEXTS)
+    assert "learned, although it is a copy" in remarks(tmp_path, "jsonl")
+
+
+def test_only_the_sentences_of_a_leipzig_corpus_are_learned(tmp_path):
+    sentences = "".join(f"{number}\t{text}" for number, text in enumerate(TEXTS)).encode()
+    tables = {f"vie_news_10K-{table}.txt": b"1\t2\t3\n" for table in ("words", "co_n", "inv_w", "sources")}
+    write(tmp_path, {"vie_news_10K-sentences.txt": sentences, **tables})
+    assert learned(tmp_path, "text") == ["".join(TEXTS)]
+    assert "4 index tables" in remarks(tmp_path, "text")
+    assert "only an index table" in remarks(tmp_path, "text", FOURTH_RULES)
+
+
+def test_earlier_recipes_report_the_wet_headers_that_they_learn(tmp_path):
+    write(tmp_path, {"0.warc.wet": WET.encode()})
+    assert learned(tmp_path, "text", rules=FOURTH_RULES) == [WET]
+    assert "WARC headers are learned" in remarks(tmp_path, "text", FOURTH_RULES)
+
+
+@pytest.mark.parametrize(("name", "pack"), [("urlsf_subset00-1_data.xz", lzma.compress), ("data", bytes)])
+def test_a_tar_archive_is_recognized_under_any_name(tmp_path, name, pack):
+    archive = io.BytesIO()
+    with tarfile.open(fileobj=archive, mode="w") as tar:
+        entry = tarfile.TarInfo("0.txt")
+        entry.size = len(STORIES)
+        tar.addfile(entry, io.BytesIO(STORIES))
+    with pytest.raises(DataError) as refused:
+        remarks(write(tmp_path, {name: pack(archive.getvalue())}), "text")
+    assert ("tar archive" in refused.value.why, "tar -xf" in refused.value.fix) == (True, True)

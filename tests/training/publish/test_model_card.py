@@ -16,6 +16,7 @@ from gossamer.training.publish.model_card import (
     TrainingRecord,
     write_card,
 )
+from gossamer.training.spec.earlier import EarlierRun, EarlierSpec
 from gossamer.training.spec.models import HuggingFaceSpec
 
 HOSTILE = "_![x](http://a.example) | <b>$\\y$</b> @all www.a.example 名前 (abcdefgh)"
@@ -59,6 +60,18 @@ def test_card_of_the_best_merge_counts_tokens_up_to_it():
     assert "| Exported merge | 33 of 100 |" in text
     assert "(the exported one)" in text
     assert "| Training tokens of all members | 5,000 |" in text
+
+
+def test_card_counts_earlier_runs_and_no_rolled_back_merges():
+    runs = (EarlierRun(name="first", id="ab" * 32, data=HOSTILE, tokens=700),)
+    earlier = EarlierSpec(tokens=700, length=700, peak_rate=1, planned_rate=1, runs=runs, members=())
+    record = dataclasses.replace(RECORD, tokens=4000, rollbacks=[(60, 40)], earlier=earlier)
+    text = card_text(record=record, has_start=True)
+    assert "| Training tokens of all members | 4,700 |" in text
+    assert "| Rolled back, and not counted | merges 41 to 60 |" in text
+    assert "* first (abababababababab): 700 tokens." in text
+    assert "<b>" not in MarkdownIt().render(text)
+    assert "of which it has no record" in card_text(has_start=True)
 
 
 def test_card_with_a_result_has_no_second_pair_of_losses():

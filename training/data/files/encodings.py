@@ -66,7 +66,7 @@ def sniff_file(path: Path, size: int) -> DetectedEncoding | SkipReason:
     encoding = detect_encoding(head)
     counts = _CharacterCounts.of(path, size, encoding)
     if counts.controls > 1 + counts.characters // 1000:
-        return SkipReason.NO_TEXT
+        return SkipReason.TAR_ARCHIVE if is_tar(head) else SkipReason.NO_TEXT
     if not counts.visible:
         return SkipReason.EMPTY
     if encoding != "utf-8":
@@ -81,6 +81,10 @@ def sniff_file(path: Path, size: int) -> DetectedEncoding | SkipReason:
     with open_decompressed(path, size) as stream:
         block = next((block for block in iter(lambda: stream.read(BLOCK), b"") if not block.isascii()), b"")
     return DetectedEncoding("cp1252", False, suspected_code_page(block), sample_word(block))
+
+
+def is_tar(head: bytes) -> bool:
+    return head.startswith(b"ustar", 257)
 
 
 def is_windows_1252(data: bytes) -> bool:

@@ -1,4 +1,4 @@
-"""Divides plain text at the lines with which corpora separate or wrap their documents. No I/O."""
+"""Divides plain text at the lines with which corpora separate, wrap or number their documents. No I/O."""
 
 from __future__ import annotations
 
@@ -7,6 +7,7 @@ from collections.abc import Iterator
 
 from gossamer.training.data.documents import Text
 from gossamer.training.data.read_report import ReadReport
+from gossamer.training.data.reading_rules import ReadingRules
 
 END_MARKERS = ("<|endoftext|>", "<|end_of_text|>", "</s>", "<eos>")
 """The usual end tokens of tokenizers."""
@@ -15,10 +16,59 @@ _MARKERS = "|".join(map(re.escape, END_MARKERS + _START_MARKERS))
 _WIKI_EXTRACTOR_TAGS = r'<doc id="[^\n]*>|</doc>'
 _SEPARATOR = re.compile(rf"\n({_MARKERS}|{_WIKI_EXTRACTOR_TAGS})[ \t]*(?=\n|\Z)")
 """A marker must fill its line. Elsewhere, it may be quoted, or end one turn of a formatted chat."""
+_FIELDS = r"(?:\n[A-Za-z][A-Za-z0-9-]*: [^\n]*)"
+_WET_HEADER = re.compile(
+    rf"(?:\A|\n)WARC/1\.[01](?:\nWARC-Type: warcinfo{_FIELDS}*\n{_FIELDS}*|{_FIELDS}*)(?=\n|\Z)"
+    rf"|\A(?:(?:WARC-[A-Za-z-]+|Content-Type): [^\n]*\n)*Content-Length: \d+(?=\n\n)"
+)
+"""Common Crawl's header of a page, or what a cut has left of it. A file's first record has only further fields."""
+_LINE_ID = re.compile(r"^\d+\t(?=[^\t\n]* [^\t\n]*$)", re.MULTILINE)
+NUMBERED_LINES_MIN = 20
+NUMBERED_SHARE_MIN = 0.9
 
 
-def separated(text: Text, report: ReadReport) -> Iterator[Text]:
+def separated(text: Text, report: ReadReport, rules: ReadingRules) -> Iterator[Text]:
     """Yield the texts between the separators in ``text``, which is a file or a part of one."""
+    pages = _wet_pages(text, report, rules) if rules.splits_at_separators else None
+    if pages is not None:
+        yield from pages
+    elif rules.splits_at_separators:
+        yield from _between_markers(_without_line_ids(text, report, rules), report)
+    else:
+        yield text
+
+
+def _wet_pages(text: Text, report: ReadReport, rules: ReadingRules) -> list[Text] | None:
+    """Return the pages in a part of a WET file, or None if ``text`` is to be read otherwise."""
+    if "Content-Length: " not in text.text and "WARC/1." not in text.text:
+        return None
+    *pages, rest = _WET_HEADER.split(text.text)
+    if not pages:
+        return None
+    if not rules.cleans_corpora:
+        report.note("WARC headers are learned as text in this run's recipe")
+        return None
+    report.note("WARC headers separate texts, and are not learned")
+    ends = [*(True for _ in pages), text.ends]
+    return [
+        Text(page.strip("\n") + "\n", ends=end)
+        for page, end in zip([*pages, rest], ends, strict=True)
+        if page.strip()
+    ]
+
+
+def _without_line_ids(text: Text, report: ReadReport, rules: ReadingRules) -> Text:
+    """Remove the number and the tab before each sentence, as in the Leipzig corpora."""
+    if not (rules.cleans_corpora and text.text[:1].isdigit()):
+        return text
+    sentences, count = _LINE_ID.subn("", text.text)
+    if count < max(NUMBERED_LINES_MIN, NUMBERED_SHARE_MIN * sentences.count("\n")):
+        return text
+    report.note("the number before each line is not learned")
+    return Text(sentences, ends=text.ends)
+
+
+def _between_markers(text: Text, report: ReadReport) -> Iterator[Text]:
     *parts, rest = _SEPARATOR.split("\n" + text.text)
     if not parts:
         yield text

@@ -13,7 +13,15 @@ from pathlib import Path
 from typing import NamedTuple, TextIO
 
 from gossamer.training.data.documents import DECODE_TOKENS, DataError, Document, Text
-from gossamer.training.data.files.encodings import BLOCK, READ_ERRORS, is_xz_or_bzip2, open_text, sniff_file
+from gossamer.training.data.files.encodings import (
+    BLOCK,
+    READ_ERRORS,
+    content_head,
+    is_tar,
+    is_xz_or_bzip2,
+    open_text,
+    sniff_file,
+)
 from gossamer.training.data.files.separators import separated
 from gossamer.training.data.read_report import ReadReport, SkipReason, printable_name
 from gossamer.training.data.reading_rules import CURRENT_RULES, ReadingRules
@@ -39,6 +47,8 @@ IN_HOME = NODE_FILES | {
 _COMPRESSION_SUFFIX = re.compile(r"\.(gz|zstd?|xz|bz2)$", re.IGNORECASE)
 TOKEN_SUFFIXES = (".bin", ".npy", ".ds")
 """Tokenized corpora, as nanoGPT, Megatron, OLMo and datatrove write them."""
+UNPACK_TAR = "unpack it with tar -xf FILE, and pass the folder"
+ADVICE_FILES_MAX = 16
 FORMAT_ADVICE = (
     ((".xlsx", ".xls", ".ods"), "save the sheet as CSV in UTF-8, and pass that file"),
     (
@@ -240,6 +250,8 @@ class FileSource(ABC):
                 yield file
 
     def _format_advice(self) -> str:
+        if any(is_tar(content_head(file.path)) for file in self.files[:ADVICE_FILES_MAX]):
+            return UNPACK_TAR
         names = (file.name.lower() for file in self.files)
         return next((fix for name in names for suffixes, fix in FORMAT_ADVICE if name.endswith(suffixes)), "")
 
@@ -265,7 +277,7 @@ class TextFiles(FileSource):
 
     def _texts(self, file: TextFile, report: ReadReport) -> Iterator[Text]:
         for section in file.documents():
-            yield from separated(section, report) if self._rules.splits_at_separators else [section]
+            yield from separated(section, report, self._rules)
 
     def why_empty(self, report: ReadReport) -> DataError:
         return DataError(

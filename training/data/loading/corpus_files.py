@@ -31,6 +31,9 @@ _COMPANION = re.compile(
     r"|.*\.(py|sh|ipynb|ya?ml|md5|sha256)",
     re.IGNORECASE,
 )
+_LEIPZIG_TABLE = re.compile(
+    r"(.*)-(words|word_pos_base|co_n|co_s|inv_w|inv_so|sources|meta|import)\.(txt|sql)"
+)
 _NUMBER = re.compile(r"\d+")
 
 
@@ -72,6 +75,17 @@ def packed_copies(files: list[DataFile]) -> dict[DataFile, SkipReason]:
         file: SkipReason.PACKED_COPY
         for file in files
         if (name := uncompressed_name(file.name)) != file.name and name in names
+    }
+
+
+def index_tables(files: list[DataFile]) -> dict[DataFile, SkipReason]:
+    """Return the word lists and indexes that come with the sentences of a Leipzig corpus."""
+    names = {uncompressed_name(file.name) for file in files}
+    return {
+        file: SkipReason.INDEX_TABLE
+        for file in files
+        if (table := _LEIPZIG_TABLE.fullmatch(uncompressed_name(file.name)))
+        and f"{table[1]}-sentences.txt" in names
     }
 
 

@@ -2,25 +2,40 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
+from contextlib import suppress
+from dataclasses import replace
 from functools import cache
 from itertools import accumulate
 from pathlib import Path
 from typing import Literal, NamedTuple, TypeAlias
 
+from gossamer.training.data.documents import DataError
 from gossamer.training.data.files.encodings import begins_like_text
 from gossamer.training.data.files.markup import markup_files
 from gossamer.training.data.files.text_files import DataFile, TextFiles
-from gossamer.training.data.loading.corpus_files import companions, is_prose, packed_copies, with_formats
+from gossamer.training.data.loading.corpus_files import (
+    companions,
+    index_tables,
+    is_prose,
+    packed_copies,
+    with_formats,
+)
 from gossamer.training.data.parsing.chat_exports import WHATSAPP_NOTE, is_whatsapp_export
 from gossamer.training.data.parsing.columns import Columns
 from gossamer.training.data.parsing.structured_files import TEXT_FORMATS, StructuredFiles, file_format
 from gossamer.training.data.read_report import SkipReason
 from gossamer.training.data.reading_rules import ReadingRules
+from gossamer.training.data.splits.copies import identical_files
 from gossamer.training.data.splits.named_splits import NamedSplits, find_splits, without_saved_metadata
 
 Reader: TypeAlias = StructuredFiles | TextFiles
 
 RAW_RECORDS = 'records learned as plain text, keys and all (to avoid that, set data.source = "jsonl")'
+LEARNED_ANYWAY = {
+    SkipReason.HELD_OUT_COPY: "learned, although it is a copy of a validation or test file",
+    SkipReason.INDEX_TABLE: "learned, although it is only an index table",
+}
 MISNAMED_CANDIDATES_MAX = 20
 """Spreadsheets export tables as .txt, but a folder with more such files than this is taken to hold prose."""
 
@@ -69,12 +84,17 @@ def plan_reading(
         files = list(with_formats(files, records([])))
         left_out = packed_copies(files) | (companions(files, holds_records) if source == "text" else {})
     splits = find_splits([file for file in files if file not in left_out], holds_records, rules)
+    unwanted = _unwanted(splits, holds_records, rules)
+    if rules.cleans_corpora and len(unwanted) < len(splits.train):
+        splits = splits._replace(train=[file for file in splits.train if file not in unwanted])
+        left_out, unwanted = left_out | unwanted, {}
     markup = [
         file for file in markup_files(splits.train, rules) if source == "text" and not holds_records(file)
     ]
     skips_markup = rules.skips_markup and root.is_dir()  # A file that the user names is meant.
     skipped = set(markup if skips_markup else ())
     notes = [("held out", file.name) for file in splits.validation]
+    notes += [(LEARNED_ANYWAY[reason], file.name) for file, reason in unwanted.items()]
     if source == "jsonl":
         notes += [("read as records", file.name) for file in splits.train if file.detected_format]
     else:
@@ -98,6 +118,19 @@ def plan_reading(
     return ReadingPlan(
         splits, readers(splits.train), readers(splits.validation), notes, markup, skips_markup, left_out
     )
+
+
+def _unwanted(
+    splits: NamedSplits, holds_records: Callable[[DataFile], bool], rules: ReadingRules
+) -> dict[DataFile, SkipReason]:
+    """Return the files of the training split that should not be learned."""
+    held = splits.validation + splits.test
+    copies = identical_files(splits.train, held)
+    if held and not rules.cleans_corpora:
+        with suppress(DataError):
+            by_name = find_splits(splits.train + held, holds_records, replace(rules, cleans_corpora=True))
+            copies += sorted({*splits.train} - {*by_name.train})
+    return index_tables(splits.train) | dict.fromkeys(copies, SkipReason.HELD_OUT_COPY)
 
 
 def suitable_source(

@@ -43,7 +43,6 @@ class PieceReader:
 
     def _texts(self, pieces: Sequence[int]) -> Iterator[Text]:
         extent = self._extent
-        splits = self._location.rules.splits_at_separators
         with self._open() as stream:
             parts = [
                 text_between(stream, *extent.piece_in(piece, self._size), self._size) for piece in pieces
@@ -55,7 +54,7 @@ class PieceReader:
                 self.tally.used += 1
                 ends = (extent.number + 1, piece + 1) == (extent.parts, extent.pieces)
                 whole = Text(text.replace("\r\n", "\n").replace("\r", "\n"), ends=ends)
-                yield from separated(whole, self.report) if splits else [whole]
+                yield from separated(whole, self.report, self._location.rules)
 
     def _records(self, pieces: Sequence[int]) -> Iterator[Document]:
         if self._file.format in COLUMNAR_FORMATS:

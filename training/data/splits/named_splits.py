@@ -12,6 +12,7 @@ from gossamer.training.data.documents import DataError
 from gossamer.training.data.files.text_files import DataFile, uncompressed_name
 from gossamer.training.data.read_report import printable_name
 from gossamer.training.data.reading_rules import CURRENT_RULES, ReadingRules
+from gossamer.training.data.splits.copies import original_name
 
 SplitName: TypeAlias = Literal["train", "validation", "test"]
 
@@ -125,7 +126,7 @@ def _shards(state: DataFile) -> set[str]:
 
 
 def _labels(file: DataFile, rules: ReadingRules) -> Iterator[Label]:
-    name = file.name
+    name = original_name(file.name) if rules.cleans_corpora else file.name
     if rules.recognizes_corpora:
         name = _HELD_OUT.sub("validation", uncompressed_name(name))
     return filter(None, map(label_of, PurePath(name).parts))
@@ -139,5 +140,5 @@ def is_named_like_prose(name: str) -> bool:
 
 def _is_plain_text(file: DataFile, rules: ReadingRules) -> bool:
     if rules.recognizes_corpora:
-        return is_named_like_prose(file.name)
+        return is_named_like_prose(original_name(file.name) if rules.cleans_corpora else file.name)
     return file.name.lower().removesuffix(".gz").removesuffix(".zst").endswith(_TEXT_SUFFIXES)

@@ -15,7 +15,7 @@ from gossamer.node.home.config import NodeConfig
 from gossamer.node.home.creation import prepare_home
 from gossamer.node.weights import drivers
 from gossamer.training.outer.averaging import weights_hash
-from gossamer.training.spec.run_spec import parse_run_spec
+from gossamer.training.spec.run_spec import load_run_spec, parse_run_spec
 from tests.cli.commands.model.waiting import wait_finished
 from tests.node.daemon.in_process import daemon_main
 
@@ -85,8 +85,9 @@ async def test_best_merge_is_offered_and_used(gossamer, home, tmp_path, monkeypa
     monkeypatch.setenv("GOSSAMER_DATA_PATH", str(text))
     for which, loss in {"base": base["loss"], "best": best_loss, "merged": status.result.loss_after}.items():
         assert await answer("eval", "--which", which) == base | {"loss": pytest.approx(loss, abs=1e-4)}
-    start = (await answer("train", "continue", "more.toml", "--which", "best"))["start"]
-    (blob,) = home.runs_folder.glob(f"*/shards/{start}-*")
+    start = (await answer("train", "continue", "more.toml", "--which", "best", "--remaining"))["start"]
+    assert load_run_spec(tmp_path / "more.toml").train.steps == SPEC.train.steps - status.curve.best.step
+    (blob,) = home.runs_folder.glob(f"*/continued/shards/{start}-*")
     assert weights_hash(torch.frombuffer(bytearray(blob.read_bytes()), dtype=torch.float32)).hex() == running
 
 

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import errno
 import json
+import os
+import shutil
 import sys
 
 import pytest
@@ -44,6 +46,52 @@ def test_stopped_node_exports_each_format(gossamer, tuned_home, tmp_path, monkey
 
     monkeypatch.setitem(sys.modules, "gossamer.training.publish.gguf.export", None)
     assert "'gguf>=" in gossamer("export", "--which", "live", "--out", "other.gguf").err
+
+
+@pytest.fixture
+def tuned_export(gossamer, home, tuned_home, tmp_path):
+    """A second run that starts from the first one's export in ``whole``. Returns the options that export the first."""
+    first = ("export", "--run", home.last_run().hex(), "--which", "live", "--merged", "--out", "models/whole")
+    gossamer(*first)
+    store_text_run(home, tmp_path / "models/whole")
+    return first
+
+
+def as_symbolic_link(home, original):
+    """Link the last run's base model as earlier releases did."""
+    link = home.run_folder(home.last_run()) / "base" / original.name
+    link.unlink()
+    link.symlink_to(original)
+
+
+@pytest.mark.parametrize("is_symbolic", [False, True])
+def test_a_run_keeps_its_base_when_an_export_replaces_it(gossamer, home, tuned_export, tmp_path, is_symbolic):
+    if is_symbolic:
+        as_symbolic_link(home, tmp_path / "models/whole/model.safetensors")
+    assert "this replaced the base model of the run" in gossamer(*tuned_export, "--dtype", "bf16").err
+    assert gossamer("export", "--which", "live", "--merged", "--out", "tuned").code == ExitCode.OK
+    gossamer("export", "--which", "live", "--out", "adapter")
+    adapter = json.loads((tmp_path / "adapter/adapter_config.json").read_text())
+    assert adapter["base_model_name_or_path"] == str(home.run_folder(home.last_run()) / "base")
+
+
+def test_an_export_spares_a_base_that_cannot_be_kept(gossamer, home, tuned_export, tmp_path, monkeypatch):
+    def on_another_disk(*_):
+        raise OSError(errno.EXDEV, "Invalid cross-device link")
+
+    as_symbolic_link(home, tmp_path / "models/whole/model.safetensors")
+    monkeypatch.setattr(os, "link", on_another_disk)
+    refused = gossamer(*tuned_export)
+    assert (refused.code, "holds the model that the run" in refused.err) == (ExitCode.FAILED, True)
+
+
+def test_a_merged_export_needs_neither_the_original_base_nor_the_old_place_of_the_home(
+    gossamer, home, tuned_home, tmp_path
+):
+    shutil.rmtree(tmp_path / "base")
+    home.data_folder.rename(tmp_path / "moved")
+    done = gossamer("export", "--home", "moved", "--which", "live", "--merged", "--out", "tuned")
+    assert done.code == ExitCode.OK, done.err
 
 
 def test_built_in_model_is_not_passed_off_as_another_format(gossamer, stored_weights, tmp_path):

@@ -80,6 +80,19 @@ def test_repeating_it_resumes_and_other_options_start_another_run(
     assert "another --name" in gossamer(*START, "--name", "my-model").err
 
 
+def test_a_removed_run_leaves_no_plan_unless_that_was_edited(gossamer, home, starts):
+    gossamer(*START, "--epochs", "1")
+    gossamer("runs", "remove", "my-model", "--yes")
+    Path("notes.txt").write_text("".join(f"file {number} line {number}\n" for number in range(30_000)))
+    gossamer(*START, "--epochs", "1")
+    assert starts[1].spec.name == "my-model"
+    assert starts[1].spec.train.steps > 5 * starts[0].spec.train.steps
+    file = home.specs_folder / "my-model.toml"
+    file.write_text("seed = 7\n" + file.read_text())
+    gossamer("runs", "remove", "my-model", "--yes")
+    assert file.exists()
+
+
 def test_a_public_run_gets_the_rules_for_strangers(gossamer, starts):
     started = gossamer(*START, "--public", "--bootstrap", ENTRY, "--name", "open")
     assert "lacks the rules" not in started.err
@@ -114,7 +127,7 @@ def test_a_repeated_command_resumes_its_own_run_and_not_a_later_public_one(gossa
 
 
 def test_a_continued_run_is_offered_the_remembered_data(gossamer, home, starts, tmp_path, monkeypatch):
-    def measure(home, past, request, *_):
+    def measure(home, past, trained, request, *_):
         raise GossamerError(f"measuring {request.data}")
 
     gossamer(*START)

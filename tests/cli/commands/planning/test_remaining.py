@@ -75,6 +75,18 @@ def test_a_run_that_is_continued_twice_reads_nothing_twice(gossamer, train):
     assert "unfinished" not in said
 
 
+def test_a_run_is_kept_until_its_continuation_has_trained(gossamer, train):
+    train(SPEC, 14)
+    second, _ = continued(gossamer, "second.toml", "--remaining")
+    remove = ("runs", "remove", run_id(SPEC).hex(), "--yes")
+    refused = gossamer(*remove)
+    assert (refused.code, "second.toml continues from it" in refused.err) == (ExitCode.FAILED, True)
+    train(second, 1)
+    assert gossamer(*remove).code == ExitCode.OK
+    continued(gossamer, "third.toml")
+    assert gossamer("runs", "remove", "notes", "--yes", "--force").code == ExitCode.OK
+
+
 def test_without_the_option_only_the_schedule_starts_over(gossamer, train):
     train(SPEC, 14)
     spec, said = continued(gossamer, "more.toml")

@@ -78,7 +78,7 @@ def continued(gossamer, home, data):
     assert done.code == ExitCode.OK, done.err
     spec = load_run_spec(Path("more.toml"))
     model, layout = trio.run(stored_model, home, past_run(home, home.last_run()), spec)
-    (blob,) = home.runs_folder.glob(f"*/shards/{spec.start}-*")
+    (blob,) = home.runs_folder.glob(f"*/continued/shards/{spec.start}-*")
     return spec, model, layout.views(torch.frombuffer(bytearray(blob.read_bytes()), dtype=torch.float32))
 
 

@@ -57,7 +57,14 @@ async def node_handlers(runtime: Runtime, spec: RunSpec) -> dict[str, Handler]:
     state = await begin_incarnation(runtime.disk, wall_time_s=0.0)
     node = build_node(runtime, OPTIONS, spec=spec, state=state, learner=learner)
     return NodeHandlers(
-        node, model=MagicMock(), lobby=Mock(), recorder=Mock(), results=Mock(), name="", attach=Mock()
+        node,
+        model=MagicMock(),
+        lobby=Mock(),
+        recorder=Mock(),
+        results=Mock(),
+        name="",
+        attach=Mock(),
+        earlier=None,
     ).handlers()
 
 

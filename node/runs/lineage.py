@@ -1,0 +1,126 @@
+"""Sums up the training behind a continued run's initial weights.
+
+From recipe 6, the spec holds that summary, so it reaches all members and outlasts the earlier runs. For other specs,
+it is derived from the runs that are still in the home.
+"""
+
+from __future__ import annotations
+
+import heapq
+import math
+
+from msgspec.structs import replace
+
+from gossamer.node.history.run_history import KnownMember
+from gossamer.node.home.folder import Home
+from gossamer.node.runs.past_runs import PastRun, continued_run
+from gossamer.node.runs.stored_run import StoredRun
+from gossamer.node.shared_data.data_text import data_text, shared_text
+from gossamer.training.inner.optimizers import learning_rate
+from gossamer.training.spec.earlier import DATA_CHARS_MAX, MEMBERS_MAX, EarlierMember, EarlierRun, EarlierSpec
+from gossamer.training.spec.models import MlpSpec
+from gossamer.training.spec.pretraining import is_pretraining
+from gossamer.training.spec.run_spec import RunSpec
+from gossamer.training.spec.sections import CONTINUED_RUNS_MAX
+
+NO_TRAINING = EarlierSpec(tokens=0, length=0, peak_rate=0.0, planned_rate=0.0, runs=(), members=())
+RATE_TOLERANCE = 0.1
+"""Derived rates are rounded to two digits, and the counts behind them may have grown since."""
+
+
+def rate_share(tokens: int, earlier_tokens: int) -> float:
+    """Return the share of the peak rate at which one linear decay over all the tokens would be by now."""
+    return tokens / (earlier_tokens + tokens)
+
+
+def continued_rate(spec: RunSpec, earlier: EarlierSpec) -> float:
+    """Return the peak rate for further pretraining. A short run could not make up for a return to the full rate."""
+    share = rate_share(spec.train.steps * spec.step_tokens, earlier.length)
+    return float(f"{earlier.peak_rate * share:.2g}")
+
+
+def rate_reached(spec: RunSpec, step: int) -> float:
+    """Return the learning rate at ``step``, or the peak during the warm-up."""
+    return learning_rate(spec.optimizer, spec.train.steps, max(step, spec.optimizer.warmup_steps))
+
+
+def with_earlier(spec: RunSpec, earlier: EarlierSpec) -> RunSpec:
+    """Record ``earlier`` in ``spec``, whose rate no user has changed yet."""
+    if not spec.rules.records_earlier_runs:
+        return spec
+    return replace(spec, earlier=replace(earlier, planned_rate=spec.optimizer.learning_rate))
+
+
+async def training_before(home: Home, spec: RunSpec, depth: int = 0) -> EarlierSpec | None:
+    """Return the training behind the initial weights of ``spec``, or None if there is no record of any."""
+    if spec.earlier:
+        return spec.earlier
+    past = continued_run(home, spec)
+    if past is None or past.spec.start == spec.start or depth == CONTINUED_RUNS_MAX:
+        return None
+    earlier = await training_through(home, past, depth=depth + 1)
+    reached = rate_reached(past.spec, max(0, past.spec.train.steps - spec.train.steps))
+    rate = spec.optimizer.learning_rate
+    derived = [reached, continued_rate(spec, earlier)] if is_pretraining(spec) else [reached]
+    is_derived = any(math.isclose(rate, each, rel_tol=RATE_TOLERANCE) for each in derived)
+    return replace(earlier, planned_rate=rate if is_derived else 0.0)
+
+
+async def training_through(
+    home: Home, past: PastRun, *, is_best: bool = False, depth: int = 0
+) -> EarlierSpec:
+    """Return the training behind the last or the best weights of ``past``, including the runs before it."""
+    run, spec = await StoredRun.open(home, past), past.spec
+    before = await training_before(home, spec, depth) or NO_TRAINING
+    members = _members(run, is_best)
+    tokens = sum(member.tokens for member in members)
+    data = shared_text(spec) if spec.shared_data else data_text(spec)
+    summary = EarlierRun(name=spec.name, id=run.id.hex(), data=data[:DATA_CHARS_MAX], tokens=tokens)
+    rate = spec.optimizer.learning_rate
+    return EarlierSpec(
+        tokens=before.tokens + tokens,
+        length=before.length + _trained_length(run, is_best),
+        peak_rate=before.peak_rate if rate == before.planned_rate else rate,
+        planned_rate=0.0,
+        runs=(*before.runs, summary)[-CONTINUED_RUNS_MAX:],
+        members=_summed([*before.members, *members]),
+    )
+
+
+def _members(run: StoredRun, is_best: bool) -> list[EarlierMember]:
+    history, best = run.history, run.curve.best
+    height = best.point.height if is_best and best else None
+    merged = history.counter.current.members
+    return [
+        EarlierMember(
+            peer=peer,
+            name=history.members.get(peer, KnownMember()).name,
+            tokens=history.tokens_of(peer, height) or 0,
+            merges=merged[peer].merges if merged else 0,
+        )
+        for peer in merged or history.members  # One-byte mode has no merges.
+    ]
+
+
+def _summed(members: list[EarlierMember]) -> tuple[EarlierMember, ...]:
+    by_peer: dict[str, EarlierMember] = {}
+    for member in members:
+        known = by_peer.get(member.peer, replace(member, tokens=0, merges=0))
+        by_peer[member.peer] = replace(
+            known,
+            name=member.name or known.name,
+            tokens=known.tokens + member.tokens,
+            merges=known.merges + member.merges,
+        )
+    return tuple(heapq.nlargest(MEMBERS_MAX, by_peer.values(), key=lambda member: member.tokens))
+
+
+def _trained_length(run: StoredRun, is_best: bool) -> int:
+    """Return how much of its planned length ``run`` has trained. Members divide that length if the data is shared."""
+    if isinstance(run.spec.model, MlpSpec):
+        return 0
+    counts = [member.tokens or 0 for member in run.history.members.values()]
+    reported = sum(counts) if run.spec.shared_data else max(counts, default=0)
+    step_tokens = run.spec.step_tokens
+    steps_max = run.best_step if is_best else run.spec.train.steps
+    return min(max(reported, run.own_step * step_tokens), steps_max * step_tokens)
