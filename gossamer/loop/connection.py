@@ -8,7 +8,8 @@ import statistics
 import time
 import weakref
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
+from functools import partial
 from typing import Protocol
 
 from msgspec import UNSET
@@ -18,14 +19,15 @@ from gossamer.common.errors import GossamerError
 from gossamer.loop.errors import describe, log
 from gossamer.loop.launcher import NodeLauncher
 from gossamer.loop.logged import LoggedValues
-from gossamer.loop.pacing import LONG_REST_S, Pacing
+from gossamer.loop.pacing import BURST_WAIT_S_MAX, LONG_REST_S, Pacing
 from gossamer.loop.ranks import Order
 from gossamer.loop.signals import uninterrupted
-from gossamer.loop.step_times import Bursts, StepTimes
+from gossamer.loop.step_times import StepTimes
 from gossamer.node.daemon.control.socket import Attach
 from gossamer.node.trainer import protocol
 from gossamer.node.trainer.channel import Channel
 from gossamer.node.trainer.endpoint import REPORT_S, Endpoint, Job
+from gossamer.node.trainer.protocol import MemberPosition
 from gossamer.training.spec.run_spec import OPEN_ENDED
 
 RESTARTS_MAX, RESTARTS_S = 5, 600.0
@@ -180,7 +182,10 @@ class NodeConnection:
         if endpoint.jobs or endpoint.step >= endpoint.limit:
             self._serve_between_steps()
         if self._times.has_rested and (bursts := self._times.bursts):
-            self._begin_burst(bursts)
+            # The same merges then have everyone's burst.
+            awaited = partial(self._pacing.awaited, endpoint.step, bursts)
+            self._wait_for_members(awaited, self._pacing.burst_wait_s(bursts))
+        self._wait_for_members(partial(self._pacing.resting_with_more_steps, endpoint.step), BURST_WAIT_S_MAX)
         self._pacing.check_overrun(endpoint.step, self.news.positions)
         self._pauses_s.append(self._pause() if self.news.stepping else 0.0)
         if endpoint.is_closed:
@@ -209,13 +214,13 @@ class NodeConnection:
                 self._serve_next()
         return pause_s
 
-    def _begin_burst(self, bursts: Bursts) -> None:
-        """Wait for the other members while serving the node, so that the same merges have everyone's burst."""
+    def _wait_for_members(
+        self, select: Callable[[Sequence[MemberPosition]], list[MemberPosition]], timeout_s: float
+    ) -> None:
+        """Serve the node until ``select`` finds no member to wait for."""
         endpoint, pacing = self._endpoint, self._pacing
-        deadline_s = time.perf_counter() + pacing.burst_wait_s(bursts)
-        while not endpoint.is_closed and (
-            awaited := pacing.awaited(endpoint.step, bursts, self.news.positions)
-        ):
+        deadline_s = time.perf_counter() + timeout_s
+        while not endpoint.is_closed and (awaited := select(self.news.positions)):
             if time.perf_counter() >= deadline_s:
                 pacing.give_up(awaited)
                 return

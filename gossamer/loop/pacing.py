@@ -21,10 +21,15 @@ WARN_BEHIND_STEPS, WARN_BEHIND_S = 100, 30.0
 LONG_REST_S = 1.0
 """After a shorter rest, heartbeats are too slow for members to begin their bursts together."""
 BURST_WAIT_S_MAX = 240.0
+MUCH_SHORTER = 0.5
+"""A program with this share of another's steps could finish while the other validates."""
 
 
 class Pacing:
-    """Members that would slow this one down by more than ``slowdown_max`` times are not waited for."""
+    """Members whose steps take over ``slowdown_max`` times as long as this one's are not waited for.
+
+    A shorter program, such as a few epochs of less data, spreads its steps over the whole run.
+    """
 
     def __init__(self, slowdown_max: float) -> None:
         self._slowdown_max = slowdown_max
@@ -48,15 +53,18 @@ class Pacing:
         awaited = []
         for other in others if step_s and self.has_own_data else ():
             lead = step - other.step - other.steps_per_s * age_s
-            if other.steps_per_s * step_s * self._slowdown_max >= 1:
-                awaited.append((lead, other.steps_per_s, other.peer))
+            scale = min(1.0, other.scale)
+            if other.steps_per_s * step_s * self._slowdown_max >= scale:
+                awaited.append((lead, other.steps_per_s, scale, other.peer))
             elif lead > max(WARN_BEHIND_STEPS, WARN_BEHIND_S * other.steps_per_s):
                 self._warn_left_behind(other.peer)
         if not awaited:
             return 0.0
-        lead, speed, peer = max(awaited)
-        steps = min(lead - max(LEAD_STEPS, LEAD_S * speed, bursts.steps if bursts else 0), PAUSE_STEPS_MAX)
-        pause_s = max(0.0, min(steps / speed, (self._slowdown_max - 1) * step_s))
+        lead, speed, scale, peer = max(awaited)
+        steps = min(
+            lead - max(scale * LEAD_STEPS, LEAD_S * speed, bursts.steps if bursts else 0), PAUSE_STEPS_MAX
+        )
+        pause_s = max(0.0, min(steps / speed, (self._slowdown_max / scale - 1) * step_s))
         self.note_pause(pause_s, peer)
         return pause_s
 
@@ -67,7 +75,15 @@ class Pacing:
     def awaited(self, step: int, bursts: Bursts, others: Sequence[MemberPosition]) -> list[MemberPosition]:
         """Return the members that have yet to reach ``step``, at which this one begins a burst."""
         states = ("resting", "stepping") if bursts.rest_s >= LONG_REST_S else ("resting",)
-        behind = [each for each in others if each.state in states and each.step < step]
+        return self._behind(step, [each for each in others if each.state in states])
+
+    def resting_with_more_steps(self, step: int, others: Sequence[MemberPosition]) -> list[MemberPosition]:
+        """Return the members with far longer programs that rest, as for validation, and have yet to reach ``step``."""
+        resting = [each for each in others if each.state == "resting" and each.scale <= MUCH_SHORTER]
+        return self._behind(step, resting) if self.has_own_data else []
+
+    def _behind(self, step: int, others: Sequence[MemberPosition]) -> list[MemberPosition]:
+        behind = [each for each in others if each.step < step]
         return [e for e in behind if e.peer not in self._left_behind and self._stuck.get(e.peer) != e.step]
 
     def give_up(self, awaited: Sequence[MemberPosition]) -> None:

@@ -251,9 +251,11 @@ class Swarm:
         member = self._member
         if member.step and not member.steps and member.ranks.is_leader:
             log.warning(
-                "nothing was trained: the run had already reached step %s, and the model has the run's weights."
-                " To start over, use a new name",
+                "nothing was trained: the run had already reached step %s, which leaves this program no steps, and the"
+                " model has the run's weights. To train on, give it more steps than the other members have taken, as"
+                " with a trainer's max_steps%s",
                 f"{member.step:,}",
+                ". To start over, use a new name" if self._launcher.is_named else "",
             )
         with as_swarm_error(self._launcher.adapt_commands):
             member.leave(max(0.0, float(self.exit_wait_s)))

@@ -267,6 +267,8 @@ class MemberStep(msgspec.Struct, frozen=True):
     peer: str
     step: float
     steps_per_s: float
+    scale: float = 1.0
+    """How many of this program's steps one of that member's counts as."""
 
 
 class MemberPosition(msgspec.Struct, frozen=True):
@@ -275,6 +277,7 @@ class MemberPosition(msgspec.Struct, frozen=True):
     peer: str
     step: float
     state: Literal["stepping", "resting", "idle"]
+    scale: float = 1.0
 
 
 class News(Message, frozen=True):

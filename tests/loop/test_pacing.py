@@ -2,16 +2,20 @@
 
 import statistics
 from collections import deque
+from types import SimpleNamespace
 
 import pytest
+from msgspec import UNSET
 from msgspec.structs import replace
 
 from gossamer.loop.pacing import Pacing
 from gossamer.loop.step_times import Bursts, StepTimes
-from gossamer.node.peers.heartbeat_fields import Standby
+from gossamer.node.peers.heartbeat_fields import Signals, Standby
 from gossamer.node.trainer.protocol import MemberPosition
-from gossamer.node.weights.programs.others import Overruns, entry_step, member_steps
+from gossamer.node.weights.programs.others import Overruns, entry_step, member_positions, member_steps
 from tests.loop.heartbeats import beat
+
+PROGRAMS = SimpleNamespace(one_byte=UNSET, is_custom=True)
 
 
 class Member:
@@ -43,8 +47,9 @@ def ends_s(members, heartbeat_s):
         lambda: [Member(0.1), Member(0.05), Member(0.02)],
         lambda: [Member(0.1), Member(0.1, 800), Member(0.03, 8000)],
         lambda: [Member(0.1), Member(0.1, step=400)],
+        lambda: [Member(0.1), Member(0.1, 12)],
     ],
-    ids=["equal", "unequal speeds", "unequal lengths", "one is ahead"],
+    ids=["equal", "unequal speeds", "unequal lengths", "one is ahead", "much less data"],
 )
 def test_members_end_together_and_as_soon_as_the_slowest_can(members, heartbeat_s):
     assert ends_s(members(), heartbeat_s) == pytest.approx([400] * len(members()), rel=0.02)
@@ -70,6 +75,9 @@ def test_a_member_that_takes_no_steps_is_not_waited_for():
         (0, [beat(280)], 0, 280),
         (350, [beat(280)], 0, 350),
         (0, [beat(300, length=400)], 100, 75),
+        (0, [beat(300, 0.0, length=400)], 100, 75),
+        (0, [Signals(idle=True).write(beat(300, 0.0, length=400))], 100, 75),
+        (300, [Signals(idle=True).write(beat(300, 0.0, length=400))], 800, 300),
         (0, [beat(300)], 400, 300),
         (50, [], 100, 50),
         (50, [beat(400, 0.0, length=400)], 400, 400),
@@ -77,7 +85,16 @@ def test_a_member_that_takes_no_steps_is_not_waited_for():
     ],
 )
 def test_a_program_enters_at_the_swarms_share_of_its_own_length(own, beats, length, expected):
-    assert entry_step(own, 300, beats, length) == expected
+    assert entry_step(PROGRAMS, own, 300, beats, length) == expected
+
+
+def test_a_much_shorter_program_waits_while_a_longer_one_validates():
+    resting = [("peer", beat(100, 0.0, length=400), 0.0)]
+
+    def awaited(step, length):
+        return Pacing(10).resting_with_more_steps(step, member_positions(PROGRAMS, resting, length))
+
+    assert [len(awaited(*each)) for each in [(3, 12), (4, 12), (200, 400)]] == [0, 1, 0]
 
 
 @pytest.mark.parametrize(

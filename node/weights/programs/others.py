@@ -41,7 +41,7 @@ def member_steps(beats: Beats, length: int) -> list[MemberStep]:
     for peer, beat, age_s in beats:
         scale = _scale(beat, length)
         if speed := scale * beat.steps_per_s:
-            found.append(MemberStep(peer, scale * beat.step + OPTIMISM * speed * age_s, speed))
+            found.append(MemberStep(peer, scale * beat.step + OPTIMISM * speed * age_s, speed, scale))
     return found
 
 
@@ -52,6 +52,7 @@ def member_positions(spec: RunSpec, beats: Beats, length: int) -> list[MemberPos
             peer,
             _scale(beat, length) * beat.step,
             "idle" if Signals.read(spec, beat).idle else "stepping" if beat.steps_per_s else "resting",
+            _scale(beat, length),
         )
         for peer, beat, _ in beats
         if beat.step
@@ -80,14 +81,17 @@ class Overruns:
                 self.members.add(each.peer)
 
 
-def entry_step(own: int, recorded: int, beats: Sequence[Heartbeat], length: int) -> int:
+def entry_step(spec: RunSpec, own: int, recorded: int, beats: Sequence[Heartbeat], length: int) -> int:
     """Return where a program starts, given this home's step and the estimate in the last merge's record."""
     beats = [beat for beat in beats if not is_keeper(beat)]
-    # The share that an idle member of another length has done says nothing: the run may have been extended.
+
+    def is_comparable(beat: Heartbeat) -> bool:
+        """The share that a shorter program had done when it ended says nothing: the run may have been extended."""
+        has_ended = Signals.read(spec, beat).idle or beat.step >= beat.steps_total
+        return bool(length) and _has_length(beat) and not (has_ended and beat.steps_total < length)
+
     comparable = [
-        min(beat.step, beat.steps_total) * length // beat.steps_total
-        for beat in beats
-        if length and _has_length(beat) and (beat.steps_per_s or beat.steps_total == length)
+        min(beat.step, beat.steps_total) * length // beat.steps_total for beat in filter(is_comparable, beats)
     ]
     if comparable:
         return max(own, statistics.median_high(comparable))

@@ -202,7 +202,8 @@ class ProgramSessions:
     def _entry_step(self, program: Program) -> int:
         head = self._merger.head_record
         recorded = 0 if head is None else head.record.point * self._node.spec.exchange.every_steps
-        return entry_step(self._trainer.step, recorded, list(self._heartbeats().values()), program.length)
+        beats = list(self._heartbeats().values())
+        return entry_step(self._node.spec, self._trainer.step, recorded, beats, program.length)
 
     async def _found_run(self, program: Program) -> None:
         """Make the program's weights the first merge."""

@@ -88,7 +88,7 @@ async def test_rolled_back_merges_and_those_after_the_exported_one_earn_no_credi
     records = branch(rolled_back(branch(good, 39, {A: 10, C: 10}), 32), 8, {A: 10, B: 10})
     node = Follower()
     await node.walk(records)
-    reported = {A: 800, B: 400, C: 400}
+    reported = {A: node.weights[A], B: 400, C: 400}
     history = RunHistory(
         counter=node.counter, members={peer: KnownMember(tokens=count) for peer, count in reported.items()}
     )

@@ -9,13 +9,17 @@ import sys
 import time
 from pathlib import Path
 
+import pytorch_lightning
 import torch
+from safetensors.torch import save_file
 from transformers import EarlyStoppingCallback, Trainer, TrainerCallback, TrainingArguments
 from trl import DPOTrainer, GRPOTrainer  # noqa: F401
 
+import gossamer.lightning
 import gossamer.transformers
 from gossamer.cli.main import main
 from gossamer.node.trainer.endpoint import REPORT_S
+from gossamer.node.trainer.program_handle import STALLED_S
 from tests.preloaded.client import popen_through
 
 WAIT_S = 120
@@ -25,7 +29,8 @@ STEPS = 20
 def run(program, folder, settings, joined, server, *arguments):
     """Run a program whose callback waits at the barrier ``joined``, so that both members start at step 0.
 
-    Its node comes from the fork server at the address ``server``, if there is one.
+    Without a barrier, the members start when they are ready.
+    A node comes from the fork server at the address ``server``, if there is one.
     """
 
     class Together(gossamer.transformers.SwarmCallback):
@@ -33,7 +38,8 @@ def run(program, folder, settings, joined, server, *arguments):
             super().on_train_begin(*args, **objects)
             joined.wait(WAIT_S)
 
-    gossamer.transformers.SwarmCallback = Together
+    if joined is not None:
+        gossamer.transformers.SwarmCallback = Together
     if server:
         subprocess.Popen = popen_through(lambda environment: server)
     os.chdir(folder)
@@ -105,3 +111,67 @@ def trainer(where, stops_early, has_stopped):
     member.train()
     member.save_model()
     member.save_state()
+
+
+EPOCHS, VALIDATED_AFTER = 3, 40
+
+
+class Course:
+    """Counts a member's steps. The founder stops as for a long validation, during which the other member joins."""
+
+    def __init__(self, is_founder, is_validating, has_joined):
+        self._is_founder = is_founder
+        self._is_validating = is_validating
+        self._has_joined = has_joined
+        self.steps = 0
+
+    def data(self):
+        count, target = (80, torch.zeros(8)) if self._is_founder else (4, torch.ones(8))
+        return [{"labels": target + 10 * torch.eye(8)[0]} for _ in range(count)]
+
+    def begin_step(self):
+        self.steps += 1
+        time.sleep(0.02)
+        if not self._is_founder:
+            self._has_joined.set()
+        elif self.steps == VALIDATED_AFTER:
+            time.sleep(STALLED_S)
+            self._is_validating.set()
+            assert self._has_joined.wait(WAIT_S)
+
+    def save(self, model):
+        save_file({"weight": model.weight.detach(), "steps": torch.tensor(self.steps)}, "result.safetensors")
+
+
+def epochs_of_trainer(where, course):
+    class Following(TrainerCallback):
+        def on_step_begin(self, *_, **__):
+            course.begin_step()
+
+    arguments = TrainingArguments(
+        "out", num_train_epochs=EPOCHS, per_device_train_batch_size=1, learning_rate=0.05, use_cpu=True
+    )
+    model, callbacks = Constant(), [gossamer.transformers.SwarmCallback(where), Following()]
+    Trainer(model, arguments, train_dataset=course.data(), callbacks=callbacks).train()
+    course.save(model)
+
+
+def epochs_of_lightning(where, course):
+    model = Constant()
+
+    class Module(pytorch_lightning.LightningModule):
+        def training_step(self, batch, _):
+            course.begin_step()
+            return self.model(**batch)["loss"]
+
+        def configure_optimizers(self):
+            return torch.optim.AdamW(self.parameters(), 0.05)
+
+    module = Module()
+    module.model = model
+    callbacks = [gossamer.lightning.SwarmCallback(where)]
+    member = pytorch_lightning.Trainer(
+        max_epochs=EPOCHS, accelerator="cpu", logger=False, callbacks=callbacks
+    )
+    member.fit(module, torch.utils.data.DataLoader(course.data()))
+    course.save(model)

@@ -52,11 +52,11 @@ def run_pair(forking, server, tmp_path):
     folders, programs = [tmp_path / "ada", tmp_path / "bo"], []
     joined = forking.Barrier(2)
 
-    def start(program, folder, *arguments):
+    def start(program, folder, barrier, *arguments):
         folder.mkdir()
-        settings = LOOPBACK | {"HOME": str(folder / "home"), "WAIT_FOR": "2"}
+        settings = LOOPBACK | {"HOME": str(folder / "home"), "WAIT_FOR": "2" if barrier else "1"}
         programs.append(
-            forking.Process(target=members.run, args=(program, folder, settings, joined, server, *arguments))
+            forking.Process(target=members.run, args=(program, folder, settings, barrier, server, *arguments))
         )
         programs[-1].start()
 
@@ -67,9 +67,11 @@ def run_pair(forking, server, tmp_path):
             time.sleep(0.1)
         pytest.fail("the founder has ended")
 
-    def run_pair(program, founder, friend):
-        start(program, folders[0], "run", *founder)
-        start(program, folders[1], invite(), *friend)
+    def run_pair(program, founder, friend, *, late_until=None):
+        barrier = None if late_until else joined
+        start(program, folders[0], barrier, "run", *founder)
+        assert late_until is None or late_until.wait(members.WAIT_S)
+        start(program, folders[1], barrier, invite(), *friend)
         while None in (codes := [each.exitcode for each in programs]) and not any(codes):
             time.sleep(0.1)
         assert codes == [0, 0]
@@ -130,3 +132,15 @@ def test_member_that_stops_early_and_loads_its_best_checkpoint_changes_only_its_
     for folder in (stopped, other):
         main(["export", "--home", str(folder / "home"), "--out", str(folder / "run.safetensors")])
         torch.testing.assert_close(load_file(folder / "run.safetensors")["weight"], weight(other))
+
+
+@pytest.mark.parametrize("program", [members.epochs_of_trainer, members.epochs_of_lightning])
+def test_late_member_with_little_data_trains_for_the_rest_of_the_run(forking, run_pair, program):
+    is_validating, has_joined = forking.Event(), forking.Event()
+    courses = [[members.Course(is_founder, is_validating, has_joined)] for is_founder in (True, False)]
+    folders = run_pair(program, *courses, late_until=is_validating)
+    founder, late = (load_file(each / "result.safetensors") for each in folders)
+    assert founder["steps"] == 240
+    assert 10 <= late["steps"] <= 12
+    assert torch.equal(founder["weight"], late["weight"])
+    assert founder["weight"][1:].ne(0).all()  # Only the late member's data moves these from zero.
