@@ -6,27 +6,29 @@ the public network and names no other bootstrap peers.
 
 from __future__ import annotations
 
+import contextlib
+from collections import defaultdict
 from collections.abc import Iterable, Sequence
 
 import trio
 from blake3 import blake3
 
 from gossamer.common.errors import AddressError
-from gossamer.gossip.discovery.address_book import can_be_dialled
+from gossamer.gossip.discovery.address_book import can_be_dialled, is_libp2p_id
 from gossamer.gossip.discovery.dht.known_nodes import KnownNodes
 from gossamer.gossip.disk import Disk
 from gossamer.p2p.libp2p.protocols.binary_addresses import PACKED_BYTES_MAX, normalize_address
-from gossamer.p2p.libp2p.security.foreign_keys import id_bytes
-from gossamer.p2p.libp2p.tcp.dnsaddr import TextRecords, resolve_dnsaddr, text_records
+from gossamer.p2p.libp2p.tcp.dnsaddr import DNSADDR, TextRecords, resolve_dnsaddr, text_records
 from gossamer.p2p.transport import PeerId, PeerInfo
 
 LIBP2P_BOOTSTRAP = (
-    "/dnsaddr/bootstrap.libp2p.io/p2p/QmNnooDu7bfjPFoTZYxMNLWUQJyrVwtbZg5gBMjTezGAJN",
-    "/dnsaddr/bootstrap.libp2p.io/p2p/QmQCU2EcMqAqQPR2i9bChDtGNJchTbq5TbXJJ16u19uLTa",
-    "/dnsaddr/bootstrap.libp2p.io/p2p/QmbLHAnMoJPWSCR5Zhtx6BHJX9KiKNN6tpvbUcqanj75Nb",
-    "/dnsaddr/bootstrap.libp2p.io/p2p/QmcZf59bWwK5XFi76CZX8cbJ4BhTzzA3gU1ZjYZcYW3dwt",
+    "/dnsaddr/bootstrap.libp2p.io",
+    "/dnsaddr/va1.bootstrap.libp2p.io",
+    "/dnsaddr/bootstrap.ipni.io",
     "/ip4/104.131.131.82/tcp/4001/p2p/QmaCpDMGvV2BGHeYERUEnRQAwe3N8SzbUtfsmvsqQLuvuJ",
 )
+"""The names have no peer ids, so that their operators can replace the nodes. The DHT gives only hints anyway."""
+PEERS_PER_NAME_MAX, ADDRESSES_PER_PEER_MAX = 8, 8
 IF_SILENT = (
     "check this machine's internet connection: gossamer doctor",
     "or do without the DHT, with a rendezvous on a reachable machine: gossamer join 'INVITE' --bootstrap-only",
@@ -48,34 +50,43 @@ def bootstrap_peers_or_default(addresses: Sequence[str]) -> tuple[str, ...]:
 
 
 def check_bootstrap_peer(text: str) -> str:
-    """Return ``text`` normalized if it is a libp2p peer's TCP or ``/dnsaddr/`` address. Raises AddressError."""
-    address = text.rpartition("/p2p/")[0]
-    host = address.removeprefix("/dnsaddr/")
-    try:
-        if can_be_dialled(address, chars_max=PACKED_BYTES_MAX) or (host != address and "/" not in host):
-            id_bytes(PeerId(normalize_address(text).rpartition("/p2p/")[2]))
-            return normalize_address(text)
-    except ValueError:
-        pass
+    """Return ``text`` normalized if it is a libp2p peer's TCP address or a ``/dnsaddr/``. Raises AddressError."""
+    with contextlib.suppress(ValueError):
+        normalized = normalize_address(text)
+        address, has_id, peer = normalized.partition("/p2p/")
+        is_name = address.startswith(DNSADDR) and "/" not in address.removeprefix(DNSADDR)
+        if _tcp_peer(normalized) or (is_name and (is_libp2p_id(peer) or not has_id)):
+            return normalized
     raise AddressError(
         f"{text!r} is not the address of a public DHT node",
-        why="a bootstrap address needs a TCP port or /dnsaddr/, and a peer id",
-        fix="addresses look like /ip4/192.0.2.7/tcp/4001/p2p/12D3Koo... or /dnsaddr/example.org/p2p/Qm...",
+        why="a bootstrap address needs a TCP port and a peer id, or begins with /dnsaddr/",
+        fix="addresses look like /ip4/192.0.2.7/tcp/4001/p2p/12D3Koo... or /dnsaddr/example.org",
     )
 
 
 async def resolve_bootstrap_peers(
     texts: Iterable[str], look_up: TextRecords = text_records
 ) -> list[PeerInfo]:
-    resolved: dict[PeerId, set[str]] = {}
+    """Return the peers at ``texts`` that can be dialled. A name without a peer id stands for all peers under it."""
+    resolved: defaultdict[PeerId, set[str]] = defaultdict(set)
 
     async def add(text: str) -> None:
-        peer = PeerId(text.rpartition("/p2p/")[2])
-        addresses = [address.rpartition("/p2p/")[0] for address in await resolve_dnsaddr(text, look_up)]
-        usable = {address for address in addresses if can_be_dialled(address, chars_max=PACKED_BYTES_MAX)}
-        resolved[peer] = resolved.get(peer, set()) | usable
+        found = list(filter(None, map(_tcp_peer, await resolve_dnsaddr(text, look_up))))
+        chosen = list(dict.fromkeys(info.peer for info in found))[:PEERS_PER_NAME_MAX]
+        for info in found:
+            if info.peer in chosen:
+                resolved[info.peer].update(info.addresses)
 
     async with trio.open_nursery() as nursery:
         for text in texts:
             nursery.start_soon(add, text)
-    return [PeerInfo(peer, tuple(sorted(addresses))) for peer, addresses in resolved.items() if addresses]
+    return [
+        PeerInfo(peer, tuple(sorted(addresses)[:ADDRESSES_PER_PEER_MAX]))
+        for peer, addresses in resolved.items()
+    ]
+
+
+def _tcp_peer(text: str) -> PeerInfo | None:
+    address, _, peer = text.rpartition("/p2p/")
+    is_usable = can_be_dialled(address, chars_max=PACKED_BYTES_MAX) and is_libp2p_id(peer)
+    return PeerInfo(PeerId(peer), (address,)) if is_usable else None

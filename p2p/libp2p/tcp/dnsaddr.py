@@ -31,19 +31,22 @@ async def text_records(name: str) -> list[str]:
 async def resolve_dnsaddr(address: str, look_up: TextRecords = text_records) -> list[str]:
     """Resolve a dnsaddr recursively, keeping only its own peer if it names one. Other addresses are unchanged."""
     _, _, peer = address.partition("/p2p/")
-    pending, resolved = [address], []
+    resolved: list[str] = []
     queried: set[str] = set()
+
+    async def follow(current: str) -> None:
+        if not current.startswith(DNSADDR):
+            resolved.append(current)
+            return
+        name = current.removeprefix(DNSADDR).partition("/")[0]
+        if name in queried or len(queried) >= NAMES_MAX:
+            return
+        queried.add(name)
+        for record in (await look_up(f"_dnsaddr.{name}"))[:RECORDS_MAX]:
+            if record.startswith(PREFIX) and (record.endswith(f"/p2p/{peer}") or not peer):
+                nursery.start_soon(follow, record.removeprefix(PREFIX))
+
     with trio.move_on_after(2 * LOOKUP_TIMEOUT_S):
-        while pending:
-            current = pending.pop(0)
-            if not current.startswith(DNSADDR):
-                resolved.append(current)
-                continue
-            name = current.removeprefix(DNSADDR).partition("/")[0]
-            if name in queried or len(queried) >= NAMES_MAX:
-                continue
-            queried.add(name)
-            records = (await look_up(f"_dnsaddr.{name}"))[:RECORDS_MAX]
-            targets = [record.removeprefix(PREFIX) for record in records if record.startswith(PREFIX)]
-            pending += [text for text in targets if text.endswith(f"/p2p/{peer}") or not peer]
-    return resolved
+        async with trio.open_nursery() as nursery:  # A dead name must not delay the others.
+            nursery.start_soon(follow, address)
+    return sorted(resolved)

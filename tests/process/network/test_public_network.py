@@ -7,6 +7,8 @@ js-libp2p.
 from __future__ import annotations
 
 import json
+import subprocess
+import sys
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -19,6 +21,7 @@ from gossamer.gossip.discovery.public.runs import PUBLIC_RUNS
 from gossamer.p2p.identity.invite import Invite
 from tests.gossip.discovery.public.relay_network import open_network
 from tests.p2p.libp2p.kad_nodes import open_nodes
+from tests.process.network.namespaces import local_network
 from tests.process.single_node import SingleNode
 from tests.process.swarm import SPEC, WAIT_S_MAX, gossamer, until
 
@@ -45,6 +48,16 @@ async def test_public_run_is_found_and_joined_by_name(tmp_path: Path) -> None:
                 )
     assert status.run_name == "process-test"
     assert status.refusals == {}
+
+
+@pytest.mark.system
+@pytest.mark.usefixtures("fresh_interpreters")
+def test_a_new_home_finds_a_run_through_a_name_whose_nodes_have_unknown_ids(tmp_path: Path) -> None:
+    with local_network(1) as (namespace,):
+        isolated = ["ip", "netns", "exec", namespace, "unshare", "--mount"]
+        script = [sys.executable, "-m", "tests.process.network.named_dht", tmp_path]
+        done = subprocess.run([*isolated, *script], capture_output=True, text=True, timeout=2 * WAIT_S_MAX)
+    assert "process-test" in done.stdout, done.stderr
 
 
 @pytest.mark.system

@@ -11,6 +11,7 @@ from libp2p.kad_dht.pb.kademlia_pb2 import Message
 from gossamer.common.errors import AddressError, GossamerError, StreamBroken
 from gossamer.gossip.discovery.public.bootstrap import (
     LIBP2P_BOOTSTRAP,
+    PEERS_PER_NAME_MAX,
     bootstrap_peers_or_default,
     check_bootstrap_peer,
     resolve_bootstrap_peers,
@@ -25,6 +26,7 @@ from gossamer.p2p.flow import FlowStream
 from gossamer.p2p.identity.keys import Identity
 from gossamer.p2p.libp2p.protocols import kad_messages
 from gossamer.p2p.libp2p.protocols.kad_messages import KAD_PROTOCOL, content_key, get_providers
+from gossamer.p2p.libp2p.tcp.dnsaddr import LOOKUP_TIMEOUT_S
 from gossamer.p2p.libp2p.transport import open_libp2p, open_public_transport
 from gossamer.p2p.streams.frames import varint
 from gossamer.p2p.transport import PeerId, PeerInfo
@@ -175,6 +177,8 @@ def test_bootstrap_peers_default_to_those_of_libp2p() -> None:
         "/ip4/45.1.2.3/udp/1/p2p/" + RSA_PEER,
         "/ip4/45.1.2.3/tcp/1",
         "/dnsaddr/a/p2p/b",
+        "/dnsaddr/",
+        "/dnsaddr/a/tcp/1",
     ):
         with pytest.raises(AddressError, match="public DHT"):
             bootstrap_peers_or_default([wrong])
@@ -203,3 +207,26 @@ async def test_dnsaddr_names_resolve_to_the_addresses_of_their_peers() -> None:
     found = await resolve_bootstrap_peers([f"/dnsaddr/a.example/p2p/{RSA_PEER}"], look_up)
     assert found == [PeerInfo(RSA_PEER, ("/ip4/45.1.2.3/tcp/4001",))]
     assert lookups == list(records)
+
+
+async def test_a_name_without_an_id_stands_for_a_bounded_number_of_its_peers(autojump_clock) -> None:
+    peers = [Identity.generate().peer for _ in range(2 * PEERS_PER_NAME_MAX)]
+    records = {
+        "_dnsaddr.a.example": [
+            *(f"dnsaddr=/dnsaddr/dead-{number}.example/p2p/{RSA_PEER}" for number in range(3)),
+            "dnsaddr=/dnsaddr/b.example",
+            "dnsaddr=/ip4/45.1.2.3/tcp/1",
+            "dnsaddr=/ip4/45.1.2.3/tcp/1/p2p/not an id",
+        ],
+        "_dnsaddr.b.example": [
+            f"dnsaddr=/dns4/b.example/tcp/{port}/p2p/{peer}" for peer in peers for port in (1, 2)
+        ],
+    }
+
+    async def look_up(name: str) -> list[str]:
+        await trio.sleep(0 if name in records else LOOKUP_TIMEOUT_S)
+        return records.get(name, [])
+
+    found = await resolve_bootstrap_peers(["/dnsaddr/a.example"], look_up)
+    addresses = ("/dns4/b.example/tcp/1", "/dns4/b.example/tcp/2")
+    assert found == [PeerInfo(peer, addresses) for peer in sorted(peers)[:PEERS_PER_NAME_MAX]]
