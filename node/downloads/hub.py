@@ -3,17 +3,22 @@
 The huggingface_hub library chooses the cache folder, mirror, token and timeouts as usual (HF_HOME and so on).
 It blocks, so every call runs in a thread that is abandoned on cancellation. Downloads are trusted only after
 a hash check, or because the creator of a run chose them.
+
+Large files are fetched into the library's cache with plain range requests. The library itself would use Xet, whose
+progress cannot be seen on a slow line and which can stall forever, and it would start from zero after a restart.
 """
 
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Callable, Collection, Sequence
+import re
+from collections.abc import Callable, Collection, Generator, Sequence
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 from typing import Any, TypeVar
 
+import filelock
 import structlog
 import trio
 
@@ -26,12 +31,15 @@ from gossamer.node.downloads.disk_space import warn_if_export_would_not_fit
 from gossamer.node.downloads.meter import count_download, counting_growth
 from gossamer.node.downloads.partial_downloads import without_partial_files
 from gossamer.node.downloads.progress import LOG_EVERY_S, logging_growth
+from gossamer.node.downloads.resumable import ResumableFile
 from gossamer.training.models.definition.extras import INSTALL
 
 CONFIG = "config.json"
 CONNECT_S = 5.0
 """The connection timeout. HF_HUB_ETAG_TIMEOUT sets the response timeout."""
 READ_BYTES = 1 << 20
+LARGE_FILE_TAG = re.compile(r"[0-9a-f]{64}")
+"""The ETag of a large file is its SHA-256. Those of the others are git's shorter hashes."""
 
 T = TypeVar("T")
 
@@ -63,7 +71,7 @@ async def find_model(name: str, revision: str | None) -> HubModel:
 async def download(model: HubModel, files: Collection[str]) -> Path:
     """Download those ``files`` of ``model`` that are not cached, and return their folder. Raises HubError."""
     folder = Path()
-    cache = cache_folder() / f"models--{model.name.replace('/', '--')}"
+    cache = repository_cache("model", model.name)
     with without_partial_files(cache), counting_growth(cache / "blobs"):
         for file in sorted(files):
             folder = await _call_hub(model.name, partial(_download, model, file))
@@ -76,7 +84,7 @@ async def download_large(model: HubModel, files: Sequence[str]) -> None:
     missing = [file for file in files if not (folder / file).exists()]
     if not missing:
         return
-    size = sum([await _call_hub(model.name, partial(_size, model, file)) for file in missing])
+    size = sum([await _call_hub(model.name, partial(_missing_bytes, model, file)) for file in missing])
     await trio.to_thread.run_sync(_check_disk_space, model.name, folder, size)
     log.info(
         "downloading from the Hugging Face hub",
@@ -92,6 +100,11 @@ async def download_large(model: HubModel, files: Sequence[str]) -> None:
 def cache_folder() -> Path:
     """Return the folder that downloads go to, which may not exist yet. Raises HubError."""
     return Path(_library().constants.HF_HUB_CACHE)
+
+
+def repository_cache(kind: str, name: str) -> Path:
+    """``kind`` is ``model`` or ``dataset``."""
+    return cache_folder() / f"{kind}s--{name.replace('/', '--')}"
 
 
 def downloaded(name: str, revision: str | None) -> Path | None:
@@ -156,15 +169,52 @@ def _find(name: str, revision: str | None) -> HubModel:
 
 
 def _download(model: HubModel, file: str) -> Path:
-    path = Path(_library().hf_hub_download(model.name, file, revision=model.revision))
     # Return the repository's root folder, even for a file in a subfolder.
-    return path.parents[file.count("/")]
+    return cached_file("model", model.name, model.revision, file).parents[file.count("/")]
 
 
-def _size(model: HubModel, file: str) -> int:
+def cached_file(kind: str, name: str, revision: str | None, file: str) -> Path:
+    """Return the file in the cache, and download it if necessary. It blocks, and passes the library's errors on."""
+    hub, options = _library(), {"revision": revision, "repo_type": kind}
+    from_library = partial(hub.hf_hub_download, name, file, **options)
+    is_cached = isinstance(hub.try_to_load_from_cache(name, file, **options), str)
+    if is_cached or not (blob := _large_blob(kind, name, _metadata(kind, name, revision, file))):
+        return Path(from_library())
+    lock = cache_folder() / ".locks" / blob.target.parents[1].name / f"{blob.sha256}.lock"
+    blob.target.parent.mkdir(parents=True, exist_ok=True)
+    with filelock.FileLock(lock):  # The library takes the same lock.
+        if isinstance(path := hub.try_to_load_from_cache(name, file, **options), str):
+            return Path(path)
+        blob.download(lambda start: _chunks(kind, name, revision, file, start, blob.size - start), _may_pass)
+    path = Path(from_library())
+    if not path.is_symlink():  # Where links are unavailable, the library has made a copy.
+        blob.target.unlink(missing_ok=True)
+    return path
+
+
+def _metadata(kind: str, name: str, revision: str | None, file: str) -> Any:
     hub = _library()
-    url = hub.hf_hub_url(model.name, file, revision=model.revision)
-    return hub.get_hf_file_metadata(url, timeout=_timeouts()).size or 0
+    url = hub.hf_hub_url(name, file, revision=revision, repo_type=kind)
+    return hub.get_hf_file_metadata(url, timeout=_timeouts())
+
+
+def _large_blob(kind: str, name: str, metadata: Any) -> ResumableFile | None:
+    if not (metadata.size and LARGE_FILE_TAG.fullmatch(metadata.etag or "")):
+        return None
+    return ResumableFile(repository_cache(kind, name) / "blobs" / metadata.etag, metadata.size, metadata.etag)
+
+
+def _missing_bytes(model: HubModel, file: str) -> int:
+    metadata = _metadata("model", model.name, model.revision, file)
+    blob = _large_blob("model", model.name, metadata)
+    return blob.missing_bytes() if blob else metadata.size or 0
+
+
+def _may_pass(error: Exception) -> bool:
+    """Return whether the network or the server has failed, as opposed to the disk or the request."""
+    if status := getattr(getattr(error, "response", None), "status_code", None):
+        return bool(status == 429 or status >= 500)
+    return not isinstance(error, OSError | GossamerError)
 
 
 def read_range(
@@ -177,28 +227,36 @@ def read_range(
     on_progress: Callable[[int], object] = int,
 ) -> bytes:
     """The blocking form of ``read_part``. It passes the library's errors on."""
+    data = bytearray()
+    try:
+        with contextlib.closing(_chunks(kind, name, revision, file, start, size)) as chunks:
+            for chunk in chunks:
+                data += chunk
+                on_progress(len(chunk))
+    finally:
+        count_download(len(data))
+    return bytes(data)
+
+
+def _chunks(kind: str, name: str, revision: str | None, file: str, start: int, size: int) -> Generator[bytes]:
+    """Yield exactly ``size`` bytes from offset ``start``, or raise. A stalled transfer times out."""
     hub = _library()
     url = hub.hf_hub_url(name, file, revision=revision, repo_type=kind)
     headers = hub.utils.build_hf_headers()
     headers |= {"Range": f"bytes={start}-{start + size - 1}", "Accept-Encoding": "identity"}
-    data = bytearray()
+    received = 0
     with hub.get_session().stream("GET", url, headers=headers, timeout=_timeouts()) as response:
         hub.utils.hf_raise_for_status(response)
-        # A server may answer a request for all of a small file as if it had no range.
+        # A server may answer a request for all of a file as if it had no range.
         is_whole_file = not start and response.headers.get("Content-Length") == str(size)
         if response.status_code != 206 and not is_whole_file:
             raise _unavailable(name, "it does not support range requests")
-        try:
-            for chunk in response.iter_raw(READ_BYTES):
-                data += chunk
-                on_progress(len(chunk))
-                if len(data) > size:
-                    break
-        finally:
-            count_download(len(data))
-    if len(data) != size:
-        raise _unavailable(name, f"it sent {len(data):,} bytes of {file} instead of {size:,}")
-    return bytes(data)
+        for chunk in response.iter_raw(READ_BYTES):
+            if (received := received + len(chunk)) > size:
+                break
+            yield chunk
+    if received != size:
+        raise _unavailable(name, f"it sent {received:,} bytes of {file} instead of {size:,}")
 
 
 def _timeouts() -> tuple[float, float, float, float]:

@@ -28,6 +28,7 @@ from gossamer.common.errors import Fix, GossamerError
 from gossamer.common.formatting import format_bytes
 from gossamer.common.system import shell
 from gossamer.common.system.files import link_or_copy, replace
+from gossamer.node.downloads.hub import cached_file, repository_cache
 from gossamer.node.downloads.hub_slices import SplitSlice, write_rows
 from gossamer.node.downloads.meter import counting_growth
 from gossamer.node.downloads.partial_downloads import without_partial_files
@@ -159,7 +160,7 @@ def download_files(name: HubName, paths: Sequence[str], size: int) -> list[Path]
             _check_disk_space(name, _cache_of(name), size, 0)
             log.info("downloading the data set", activity=True, name=name.repository, size=format_bytes(size))
         with without_partial_files(_cache_of(name)), _downloading(name, size):
-            return [Path(huggingface_hub.hf_hub_download(name.repository, path, **options)) for path in paths]
+            return [cached_file("dataset", name.repository, name.revision, path) for path in paths]
 
 
 def link_files(name: HubName, files: Mapping[str, Path]) -> Path:
@@ -189,9 +190,7 @@ def _downloading(name: HubName, size: int) -> Iterator[None]:
 
 
 def _cache_of(name: HubName) -> Path:
-    from huggingface_hub import constants
-
-    return Path(constants.HF_HUB_CACHE, f"datasets--{name.repository.replace('/', '--')}")
+    return repository_cache("dataset", name.repository)
 
 
 def folder_of(name: HubName) -> Path:
@@ -262,6 +261,14 @@ def _download_slice(name: HubName, part: SplitSlice, folder: Path) -> None:
             write_rows(validation, VALIDATION_ROWS_MAX, unfinished / "validation" / "00000.jsonl")
 
 
+def _avoid_xet() -> None:
+    """Xet shows no progress on a slow line, and can stall forever. An explicit setting of the user's is kept."""
+    from huggingface_hub import constants
+
+    if "HF_HUB_DISABLE_XET" not in os.environ:
+        constants.HF_HUB_DISABLE_XET = True
+
+
 def _download(name: HubName) -> dict[str, Path]:
     """Return the Arrow files of the chosen splits, by the names of their links."""
     commit, builder_of = _look_up(name)
@@ -280,6 +287,7 @@ def _download(name: HubName) -> dict[str, Path]:
             size = sum(_sizes(name, commit, [url for urls in files.values() for url in urls]).values())
             _check_disk_space(name, Path(builder.cache_dir), size, converted or size)
             log.info("downloading the data set", activity=True, name=name.repository, size=format_bytes(size))
+        _avoid_xet()
         with _downloading(name, size):
             builder.download_and_prepare()
     return {

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import hashlib
 import json
 import re
 import threading
@@ -35,8 +36,9 @@ class HubMock:
         """If True, connections are accepted but never answered."""
         self.bytes_left: int | None = None
         """After this many bytes of weight files, every connection is cut off."""
-        self.stalls = False
-        """If True, a request for a whole weight file is answered only when the hub closes."""
+        self.stalls = 0
+        """This many further downloads are answered only when the hub closes."""
+        self.ranges: list[tuple[int, int]] = []
         self.downloaded_weights = False
         """True once a whole weight file has been requested."""
         self.requests: list[str] = []
@@ -60,6 +62,8 @@ def open_hub(folder: Path, cache: Path, monkeypatch: pytest.MonkeyPatch) -> Iter
     monkeypatch.setattr(constants, "HF_HUB_ETAG_TIMEOUT", 1)
     monkeypatch.setattr(constants, "HF_HUB_DOWNLOAD_TIMEOUT", 1)
     monkeypatch.setattr(constants, "HF_HUB_OFFLINE", False)
+    monkeypatch.setattr(constants, "HF_HUB_DISABLE_XET", False)
+    monkeypatch.setattr("gossamer.node.downloads.resumable.sleep", lambda _: None)
     thread = threading.Thread(target=server.serve_forever, kwargs={"poll_interval": 0.02})
     thread.start()
     try:
@@ -100,15 +104,24 @@ def _handler_of(hub: HubMock) -> type[BaseHTTPRequestHandler]:
 
         def _send_file(self, data: bytes) -> None:
             headers = {"X-Repo-Commit": COMMIT, "ETag": f'"{blake3(data).hexdigest()[:40]}"'}
+            is_weights = self.path.endswith(".safetensors")
+            if is_weights:
+                headers["ETag"] = f'"{hashlib.sha256(data).hexdigest()}"'
+                headers |= {
+                    "X-Xet-Hash": "cd" * 32,
+                    "X-Xet-Refresh-Route": f"http://{self.headers['Host']}/xet",
+                }
             asked = re.fullmatch(r"bytes=(\d+)-(\d*)", self.headers.get("Range", ""))
+            start, stop = (int(asked[1]), int(asked[2] or len(data) - 1) + 1) if asked else (0, len(data))
+            if self.command == "GET":
+                hub.ranges.append((start, stop))
+                hub.downloaded_weights |= is_weights and stop - start == len(data)
+                if hub.stalls:
+                    hub.stalls -= 1
+                    hub.released.wait()
             if asked is None:
-                if self.command == "GET" and self.path.endswith(".safetensors"):
-                    hub.downloaded_weights = True
-                    if hub.stalls:
-                        hub.released.wait()
                 self._answer(200, data, headers)
             else:
-                start, stop = int(asked[1]), int(asked[2] or len(data) - 1) + 1
                 headers["Content-Range"] = f"bytes {start}-{stop - 1}/{len(data)}"
                 self._answer(206, data[start:stop], headers)
 

@@ -193,10 +193,7 @@ async def test_silent_hub_times_out(served: HubMock) -> None:
         await spec_based_on(spec_of(), None)
 
 
-async def test_interrupted_download_raises_hub_silent(
-    served: HubMock, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr("huggingface_hub.file_download.time.sleep", lambda _: None)
+async def test_interrupted_download_raises_hub_silent(served: HubMock) -> None:
     served.bytes_left = 1000
     with pytest.raises(hub.HubSilent, match="not responding"):
         await spec_based_on(spec_of(), None)
