@@ -27,7 +27,7 @@ class Instructions:
 
 
 def instructions(readme: str) -> Instructions:
-    """Parse the README, and apply its options for waiting and for own data. Raises ValueError if its steps change."""
+    """Parse the README, and apply its option for own data. Raises ValueError if its steps change."""
     shown = commands(readme, SECTION)
     expected = [f"gossamer {verb}" for verb in ("data", "run", "join", "chat", "export")]
     if (found := [" ".join(command[:2]) for command in shown]) != expected:
@@ -37,7 +37,7 @@ def instructions(readme: str) -> Instructions:
     _, start, join, _, export = shown
     (use_model,) = code_blocks(readme, SECTION, "python")
     return Instructions(
-        start=(*(word for word in start if word != "--share-data"), "--wait-for", "2"),
+        start=tuple(word for word in start if word != "--share-data"),
         invite=("gossamer", "invite"),
         join=(*join, "--data", option(start, "--data")),
         resume=("gossamer", "run"),

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -22,6 +23,9 @@ from gossamer.node.starting.resolving import StartRequest, check_can_found
 
 if TYPE_CHECKING:
     from gossamer.node.planning.plan import RunPlan
+
+SHORT_RUN_S = 300.0
+"""A friend needs about this long to receive an invite, and to download and load the model."""
 
 
 def request_of(
@@ -53,7 +57,11 @@ def spec_file_for(common: CommandContext, request: RunRequest, config: NodeConfi
         return file
     with home.lock():
         similar = saved_specs.similar_run(home, request)
-        file, _ = plan_spec(common, home, request, config)
+        file, plan = plan_spec(common, home, request, config)
+    if not config.wait_for and (plan.length.duration_s or math.inf) < SHORT_RUN_S:
+        common.hint(
+            "friends   this run may end before a friend can join; to wait for one, stop and add --wait-for 2"
+        )
     if similar:
         common.warn(
             f"new run   the options differ from those of {similar}, so this run starts at step 0\n"

@@ -14,7 +14,7 @@ from gossamer.cli.exit_codes import ExitCode
 from gossamer.common.errors import GossamerError
 from gossamer.node.downloads import hub
 from gossamer.node.home.disk import LocalDisk
-from gossamer.node.planning import continued_run, process
+from gossamer.node.planning import continued_run, process, step_time
 from gossamer.node.planning.process import plan_in_subprocess
 from gossamer.node.starting import base_model, preparing
 from gossamer.node.state.checkpoints import Checkpoints
@@ -55,6 +55,20 @@ def test_one_command_writes_what_train_new_does_and_prints_the_invite(
     assert starts[0].config.base_path == tmp_path / "My Model"
     gossamer("train", "new", "my-model.toml", "--lora", *START[1:], *options)
     assert file.read_text() == Path("my-model.toml").read_text()
+
+
+@pytest.mark.parametrize(
+    ("options", "is_suggested"),
+    [
+        (("--steps", "30"), True),
+        (("--steps", "30", "--wait-for", "2"), False),
+        (("--steps", "10000000"), False),
+    ],
+)
+def test_a_short_run_suggests_waiting_for_a_friend(gossamer, starts, monkeypatch, options, is_suggested):
+    monkeypatch.setattr(step_time, "median_s", lambda *_: 0.1)
+    started = gossamer(*START, "--context", "16", *options)
+    assert (started.code, "add --wait-for 2" in started.err) == (ExitCode.OK, is_suggested), started.err
 
 
 def test_repeating_it_resumes_and_other_options_start_another_run(
