@@ -141,8 +141,16 @@ def test_the_documented_install_line_matches_the_project() -> None:
     assert Requirement(words[-1].replace("URL", "https://example.org/x")).extras == {"huggingface"}
 
 
-def test_the_powershell_command_differs_only_in_the_override() -> None:
+def test_the_powershell_command_differs_only_in_the_override_and_triton() -> None:
     lines = (ROOT / "docs" / "INSTALL.md").read_text("utf-8").splitlines()
     (posix,) = (line.partition(" | ")[2] for line in lines if "| uv tool install" in line)
     (windows,) = (line for line in lines if line.startswith("uv tool install"))
-    assert windows == posix.replace(" --overrides -", "")
+    assert windows == posix.replace(" --overrides -", "").replace("[huggingface]", "[huggingface,triton]")
+
+
+def test_triton_for_windows_comes_with_one_version_of_torch() -> None:
+    extra = parse_requirements(EXTRAS["triton"])
+    (torch,) = extra["torch"].specifier.filter(f"2.{minor}" for minor in range(99))
+    (triton,) = extra["triton-windows"].specifier.filter(f"3.{minor}" for minor in range(99))
+    assert (torch, triton) == ("2.14", "3.8")  # As in the requirements of torch's wheel for Linux.
+    assert torch in Requirement(TORCH).specifier

@@ -22,7 +22,12 @@ from gossamer.node.home.folder import Home
 from gossamer.node.runs.trained_precision import remember_precision
 from gossamer.node.runs.unfinished import continue_reading, inherit_data_notes
 from gossamer.node.shared_data.location import shared_location
-from gossamer.node.trainer.compiling import compile_model, keep_compiled_code, wants_compilation
+from gossamer.node.trainer.compiling import (
+    compile_model,
+    keep_compiled_code,
+    keep_triton_kernels,
+    wants_compilation,
+)
 from gossamer.node.trainer.device_team import DeviceTeam
 from gossamer.node.trainer.other_ranks import Load, Loaded, raise_failure
 from gossamer.node.trainer.protocol import Prepare
@@ -159,7 +164,10 @@ def build_trainer(
 ) -> T:
     """Load the model, whose weights are in ``folder`` if it has any, and the data. Raises GossamerError."""
     spec, config, peer = spec_from_bytes(setup.spec), setup.config, setup.peer
-    remedy = smaller_weights_remedy(resolve_device(config.device).type, plan)
+    device = resolve_device(config.device)
+    if device.type == "cuda":
+        keep_triton_kernels(setup.run_folder)
+    remedy = smaller_weights_remedy(device.type, plan)
     inherit_data_notes(spec, Home.at(setup.data_folder))
     with explain_out_of_memory("loading the model", remedy=remedy):
         task = load_task(

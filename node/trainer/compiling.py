@@ -22,6 +22,7 @@ RUN_S_MIN = 6 * 3600.0
 PARAMETERS_MIN = 10**7
 """Smaller models are for trying things out, where a quick start matters more."""
 CACHE_FOLDER, CACHE_VARIABLE = "compiled", "TORCHINDUCTOR_CACHE_DIR"
+TRITON_VARIABLE = "TRITON_CACHE_DIR"
 
 log = structlog.get_logger()
 
@@ -54,6 +55,12 @@ def compile_model(trainer: Trainer, config: NodeConfig) -> None:
     else:
         fix = "check the installation: gossamer doctor    or set compile = false in config.toml"
         log.warning("training without torch.compile", reason=reason, fix=fix)
+
+
+def keep_triton_kernels(run_folder: Path) -> None:
+    """Move Triton's cache out of the user's home, where a system service may not write. Call it before any kernel."""
+    if sys.platform == "linux":
+        os.environ.setdefault(TRITON_VARIABLE, str(run_folder / CACHE_FOLDER / "triton"))
 
 
 def keep_compiled_code(run_folder: Path) -> None:

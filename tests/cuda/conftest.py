@@ -15,6 +15,8 @@ if CARD_VARIABLE not in os.environ:
 
 
 def pytest_configure(config):
+    if CARD_VARIABLE in os.environ:
+        os.environ["TRITON_HOME"] = "/proc/read-only"  # As for a system service.
     # Dynamo causes this warning and hides it, which does not work if warnings are errors.
     config.addinivalue_line("filterwarnings", "ignore:The .grad attribute of a Tensor that is not a leaf")
 

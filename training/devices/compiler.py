@@ -40,7 +40,9 @@ def missing_tool(platform: str) -> CompilerObstacle | None:
     if importlib.util.find_spec("triton") is None:
         fix = "repeat the installation, with the PyTorch build for this GPU"
         if is_windows:
-            fix = "if it has a release for your PyTorch: pip install triton-windows"
+            fix = (
+                "repeat the installation with gossamer[huggingface,triton], which selects a matching PyTorch"
+            )
         return CompilerObstacle("Triton is not installed", fix)
     if is_windows:  # triton-windows includes a C compiler.
         return None

@@ -7,6 +7,7 @@ All graphs are compiled before the comparison. A later input that suits none of 
 
 from __future__ import annotations
 
+import os
 import time
 from collections.abc import Callable, Sequence
 from functools import cache, partial
@@ -52,6 +53,9 @@ class Compilation:
 
         ``trial`` trains on a micro-batch of every size, and waits for the device.
         """
+        os.environ.setdefault(
+            "TRITON_DEFAULT_FP_FUSION", "1"
+        )  # The default, but Triton 3.9 warns if it is unset.
         torch.compiler.reset()  # The graphs of an earlier model would be used unchecked.
         switched = cache(self._switched)
         for layer in layers_of(self._model):

@@ -168,7 +168,7 @@ def test_each_missing_tool_is_named_with_its_remedy(tmp_path, monkeypatch, log_e
     (tmp_path / "Python.h").touch()
     assert compiler.missing_tool("linux") is None
     packages.util.find_spec.return_value = None
-    assert "triton-windows" in compiler.missing_tool("win32").fix
+    assert "[huggingface,triton]" in compiler.missing_tool("win32").fix
     compiling.compile_model(mock.Mock(device=torch.device("cuda")), NodeConfig())
     assert [(entry["log_level"], "Triton" in entry["why"]) for entry in log_entries] == [("warning", True)]
 
@@ -180,6 +180,14 @@ def test_compiled_code_is_kept_with_the_run_unless_a_folder_was_chosen(tmp_path,
     assert os.environ.pop(compiling.CACHE_VARIABLE) == str(tmp_path)
     compiling.keep_compiled_code(tmp_path)
     assert os.environ[compiling.CACHE_VARIABLE] == str(tmp_path / "compiled")
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="only Linux has system services")
+def test_triton_does_not_write_to_the_home_folder(tmp_path):
+    with mock.patch.dict(os.environ, clear=True):
+        compiling.keep_triton_kernels(tmp_path)
+        compiling.keep_triton_kernels(tmp_path / "later")
+        assert os.environ["TRITON_CACHE_DIR"] == str(tmp_path / "compiled" / "triton")
 
 
 @pytest.mark.parametrize(("run_s", "step_s"), [(60, 3.0), (3 * 86_400, 2.0)])
