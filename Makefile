@@ -78,17 +78,17 @@ test-windows: $(READY) wheels  ## the platform tests, a mixed swarm, a testnet a
 	WINE_FOLDER=$(WINE_FOLDER) $(PYTEST) -rP tests/windows
 
 # Run the unit and callback tests in a separate environment with the oldest or newest versions that pyproject.toml allows.
-# torch is large, so both use the pinned version unless you override it: make test-lowest TORCH=2.6.0
+# torch is large, so test-lowest uses the pinned version. To choose one: make test-lowest TORCH=2.6.0
 test-lowest: RESOLUTION := lowest-direct
 test-newest: RESOLUTION := highest
-test-lowest test-newest: TORCH ?= $(shell $(PYTHON) -B -c 'from training.devices.torch_builds import TORCH; print(TORCH)')
+test-lowest: TORCH ?= $(shell $(PYTHON) -B -c 'from training.devices.torch_builds import TORCH; print(TORCH)')
 test-lowest test-newest: OTHER = .venv-$(@:test-%=%)
 test-lowest test-newest:
 	PYTHON=$(PYTHON) bash scripts/preflight.sh
 	rm -rf $(OTHER)
 	$(PYTHON) -m venv $(OTHER)
 	$(OTHER)/bin/python -m pip install --quiet --disable-pip-version-check uv
-	$(OTHER)/bin/python -m pip install --quiet --disable-pip-version-check --no-deps torch==$(TORCH)
+	$(if $(TORCH),$(OTHER)/bin/python -m pip install --quiet --disable-pip-version-check --no-deps torch==$(TORCH))
 	$(OTHER)/bin/uv pip install --quiet --python $(OTHER)/bin/python --resolution $(RESOLUTION) -e '.[dev]'
 	OMP_NUM_THREADS=1 $(OTHER)/bin/python -m pytest -q $(UNIT)
 	OMP_NUM_THREADS=1 $(OTHER)/bin/python -m pytest -q tests/callbacks
