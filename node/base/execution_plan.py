@@ -84,6 +84,8 @@ def plan_within_settings(
     earlier: BaseDtype | None = None,
 ) -> MemoryPlan:
     """Plan for ``machine`` without using it. Raises FitError."""
+    if machine.memory < (claimed := min(config.memory_bytes_max, machine.claimable_memory)):
+        machine = replace(machine, memory=claimed)
     if 0 < config.ram_bytes_max < machine.host_memory:
         machine = replace(machine, host_memory=config.ram_bytes_max)
     if machine.shares_system_memory and 0 < config.ram_bytes_max < machine.memory:

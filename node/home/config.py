@@ -336,7 +336,8 @@ class NodeConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
         int,
         _about(
             "The most memory, in bytes, that training plans to use on its device; 0 means all that is free. Set"
-            " it if several nodes share a GPU, as testnet up does for its own.",
+            " it if several nodes share a GPU, as testnet up does for its own. On an Apple GPU, it may be more than"
+            " is free.",
             ge=0,
         ),
     ] = 0

@@ -34,6 +34,18 @@ def _allocator(module) -> None:
     module.has_windows_driver = lambda: current_card().is_on_windows
 
 
+def _speed(module) -> None:
+    """Empty kernels take no time, so give every card 20 TFLOP/s, and four times as much with tensor cores."""
+    measure = module.operations_per_s
+
+    def operations_per_s(device, dtype):
+        measured = measure(device, dtype)
+        has_tensor_cores = dtype.itemsize == 2 and current_card().capability >= 70
+        return (80e12 if has_tensor_cores else 20e12) if device.type == "cuda" else measured
+
+    module.operations_per_s = operations_per_s
+
+
 def _head_check(module) -> None:
     module.TOLERANCES = defaultdict(lambda: math.inf)
 
@@ -64,6 +76,7 @@ ADAPTATIONS = {
     "torch": _torch,
     "torch.nn.attention.varlen": _variable_length_attention,
     "gossamer.training.devices.allocator": _allocator,
+    "gossamer.training.devices.speed": _speed,
     "gossamer.training.inner.checks.head_check": _head_check,
     "gossamer.training.inner.checks.device_check": _device_check,
     "gossamer.training.models.forward.packed_inputs": _packed_inputs,

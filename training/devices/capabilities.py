@@ -8,11 +8,12 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
 
-import psutil
 import structlog
 import torch
 
 from gossamer.common.processes import ModuleQuery, NoAnswer
+from gossamer.common.system.memory import available_bytes
+from gossamer.training.devices import speed
 from gossamer.training.devices.allocator import configure_mps, gpu_memory
 from gossamer.training.devices.torch_builds import read_system_file
 
@@ -53,6 +54,8 @@ class DeviceCapabilities:
     """True for an NVIDIA GPU without memory of its own, as in DGX Spark and Jetson."""
     fuses_attention: bool = True
     """False for an NVIDIA or AMD GPU on which PyTorch stores all attention scores."""
+    claimable_memory: int = 0
+    """What Metal allows on a Mac. A setting may claim it even if less is free, and other programs are then swapped."""
 
     @property
     def shares_system_memory(self) -> bool:
@@ -61,7 +64,7 @@ class DeviceCapabilities:
 
 def detect_capabilities(device: torch.device) -> DeviceCapabilities:
     """Return the device's current capabilities. Free memory respects the cgroup limits of a container or service."""
-    host = min([psutil.virtual_memory().available, *free_in_cgroups()])
+    host = min([available_bytes(), *free_in_cgroups()])
     if device.type == "cpu":
         fast_bf16 = (
             _cpu_multiplies_bf16(CPUINFO) if CPUINFO.exists() else torch.cpu._is_avx512_bf16_supported()
@@ -69,8 +72,10 @@ def detect_capabilities(device: torch.device) -> DeviceCapabilities:
         return DeviceCapabilities("cpu", host, fast_bf16, host_memory=host)
     if device.type == "mps":
         configure_mps()
-        free = min(host, torch.mps.recommended_max_memory() - torch.mps.driver_allocated_memory())
-        return DeviceCapabilities("mps", free, fast_bf16=False, host_memory=host)
+        allowed = torch.mps.recommended_max_memory() - torch.mps.driver_allocated_memory()
+        return DeviceCapabilities(
+            "mps", min(host, allowed), fast_bf16=False, host_memory=host, claimable_memory=allowed
+        )
     integrated = is_integrated(device)  # Its driver counts the page cache as used.
     return DeviceCapabilities(
         device.type,
@@ -170,10 +175,20 @@ def gpu_multiplies_bf16(device: torch.device) -> bool:
 
 
 def _gpu_multiplies_fp16(device: torch.device) -> bool:
-    """Return whether fp16 is faster than fp32, as it is on every AMD GPU that ROCm supports."""
-    return device.type == "cuda" and (
-        bool(torch.version.hip) or torch.cuda.get_device_capability(device) >= VOLTA
-    )
+    if device.type != "cuda" or not (torch.version.hip or torch.cuda.get_device_capability(device) >= VOLTA):
+        return False
+    return gpu_multiplies_bf16(device) or _is_fp16_faster(device)
+
+
+@functools.cache
+def _is_fp16_faster(device: torch.device) -> bool:
+    """A GTX 16 has the compute capability of an RTX 20 but no tensor cores, and is several times slower in fp16."""
+    try:
+        return speed.operations_per_s(device, torch.float16) > speed.operations_per_s(device, torch.float32)
+    except RuntimeError:  # The card is full, which the memory plan reports.
+        return True
+    finally:
+        torch.cuda.empty_cache()
 
 
 def _cpu_multiplies_bf16(cpuinfo: Path) -> bool:

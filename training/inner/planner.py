@@ -295,6 +295,11 @@ def _remedies(machine: DeviceCapabilities, workload: Workload, preferences: Pref
     if _can_store_bf16(machine):
         settings[BF16_REMEDY] = replace(preferences, base_precision="bf16")
     yield from (remedy for remedy, changed in settings.items() if fits(workload, changed))
+    claimable = machine.claimable_memory
+    if claimable > machine.memory and _first_that_fits(
+        replace(machine, memory=claimable), workload, preferences
+    ):
+        yield f"close other programs    or set memory_bytes_max = {claimable} in config.toml, and macOS swaps them"
     if in_4_bits := _first_that_fits(machine, workload, replace(preferences, base_precision="4bit")):
         is_quantized_in_every_pass = in_4_bits.stream_from == "disk" and not workload.is_four_bit
         yield (

@@ -1,12 +1,36 @@
-"""Anonymous and shared memory."""
+"""Available, anonymous and shared memory."""
 
 from __future__ import annotations
 
+import ctypes
 import mmap
 import sys
 from pathlib import Path
 
+import psutil
+
 PREFETCHED_BYTES = 1 << 20
+
+
+def available_bytes(platform: str = sys.platform) -> int:
+    """Return the RAM that a program can take.
+
+    On macOS, psutil counts only free and inactive pages, which can be half of what the system makes available.
+    """
+    memory = psutil.virtual_memory()
+    percent = _macos_available_percent() if platform == "darwin" else 0
+    return int(max(memory.available, memory.total * percent // 100))
+
+
+def _macos_available_percent() -> int:
+    """Return the figure that ``memory_pressure`` prints, or 0 if it is unknown."""
+    percent = ctypes.c_int()
+    size = ctypes.c_size_t(ctypes.sizeof(percent))
+    has_failed = ctypes.CDLL(None).sysctlbyname(
+        b"kern.memorystatus_level", ctypes.pointer(percent), ctypes.pointer(size), None, ctypes.c_size_t(0)
+    )
+    return 0 if has_failed else min(percent.value, 100)
+
 
 if sys.platform == "win32":
     SHARED_MEMORY: Path | None = None

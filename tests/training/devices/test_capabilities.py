@@ -3,12 +3,18 @@
 from __future__ import annotations
 
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 import torch
 
+from benchmarks.throughput.pretraining_estimate import SizedRun
+from gossamer.common.system import memory
+from gossamer.node.base.execution_plan import plan_within_settings
+from gossamer.node.home.config import NodeConfig
 from gossamer.training.devices import capabilities
 from gossamer.training.devices.capabilities import detect_capabilities, free_in_cgroups
+from gossamer.training.inner.memory.memory_plan import FitError
 
 GIB = 1 << 30
 
@@ -80,3 +86,41 @@ def test_without_cpuinfo_torch_is_asked(tmp_path: Path, monkeypatch: pytest.Monk
 @pytest.mark.parametrize(("device", "works"), [("cpu", True), ("meta", False)])
 def test_4_bits_are_allowed_if_the_kernels_pass_their_check(device: str, works: bool) -> None:
     assert capabilities.passes_4bit_check(torch.device(device)) == works
+
+
+@pytest.fixture
+def mac(monkeypatch: pytest.MonkeyPatch) -> SimpleNamespace:
+    """A Mac with 24 GiB, of which psutil finds 39% available and the system 81%."""
+    mac = SimpleNamespace(percent=81)
+
+    def sysctlbyname(name, value, *_) -> int:
+        value.contents.value = mac.percent or 0
+        return -(name != b"kern.memorystatus_level" or mac.percent is None)
+
+    monkeypatch.setattr(memory.ctypes, "CDLL", lambda _: SimpleNamespace(sysctlbyname=sysctlbyname))
+    usage = SimpleNamespace(total=24 * GIB, available=int(0.39 * 24 * GIB))
+    monkeypatch.setattr(memory.psutil, "virtual_memory", lambda: usage)
+    monkeypatch.setattr(capabilities, "available_bytes", lambda: memory.available_bytes("darwin"))
+    monkeypatch.setattr(capabilities, "free_in_cgroups", list)
+    monkeypatch.setattr(capabilities, "configure_mps", lambda: None)
+    monkeypatch.setattr(torch.mps, "recommended_max_memory", lambda: 16 * GIB)
+    monkeypatch.setattr(torch.mps, "driver_allocated_memory", lambda: 0)
+    return mac
+
+
+@pytest.mark.parametrize(("percent", "free_gib"), [(81, 16), (50, 12), (None, 0.39 * 24)])
+def test_a_mac_has_what_the_system_calls_free_up_to_the_limit_of_metal(mac, percent, free_gib) -> None:
+    mac.percent = percent
+    assert detect_capabilities(torch.device("mps")).memory == int(free_gib * GIB)
+
+
+def test_a_setting_lets_a_busy_mac_plan_up_to_the_limit_of_metal(mac) -> None:
+    mac.percent = 50
+    machine = detect_capabilities(torch.device("mps"))
+    run = SizedRun.of(360_000_000)
+    spec, work = run.spec, run.work
+    with pytest.raises(FitError) as refused:
+        plan_within_settings(NodeConfig(), spec, work, machine)
+    assert f"memory_bytes_max = {16 * GIB}" in refused.value.fix
+    plan = plan_within_settings(NodeConfig(memory_bytes_max=99 * GIB), spec, work, machine)
+    assert "of 16.0 GiB" in plan.summary
