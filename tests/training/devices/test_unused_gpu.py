@@ -5,7 +5,7 @@ import json
 import pytest
 import torch
 
-from gossamer.training.devices import capabilities, speed
+from gossamer.training.devices import capabilities
 from gossamer.training.devices.selection import DeviceError, resolve_device
 from gossamer.training.devices.torch_builds import find_gpus
 from gossamer.training.devices.unused_gpu import InstalledTorch, diagnose, has_kernels_for
@@ -84,18 +84,8 @@ def test_ptx_runs_on_later_cards(monkeypatch):
     assert has_kernels_for(0)
 
 
-@pytest.fixture(autouse=True)
-def teraflops(monkeypatch):
-    """The speeds that the fake card is measured to have."""
-    speeds = {torch.float16: 26, torch.float32: 7}
-    monkeypatch.setattr(speed, "operations_per_s", lambda _, dtype: speeds[dtype] * 1e12)
-    monkeypatch.setattr(capabilities, "_is_fp16_faster", capabilities._is_fp16_faster.__wrapped__)
-    return speeds
-
-
-def test_a_gtx_16_does_not_use_fp16(monkeypatch, teraflops):
-    fake_torch(monkeypatch, CU130, capability=(7, 5))
-    teraflops |= {torch.float16: 0.5, torch.float32: 5}
+def test_a_gtx_16_does_not_use_fp16(monkeypatch):
+    fake_torch(monkeypatch, CU130, capability=(7, 5), fp16_speed_up=0.1)
     assert not capabilities.detect_capabilities(torch.device("cuda")).fast_fp16
 
 
