@@ -67,7 +67,7 @@ def logit_chunks(
     head = head.with_weights(model, weights)
     hidden_ND = forward(inputs._replace(skips_head=True)).flatten(0, -2)
     for hidden, targets in zip(torch.split(hidden_ND, size), torch.split(targets_N, size), strict=True):
-        yield head.logits(hidden), targets
+        yield head.logits(hidden).float(), targets
 
 
 def accumulate_gradient(

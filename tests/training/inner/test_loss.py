@@ -87,6 +87,20 @@ def whole_and_chunked(model, batch, dtype=None):
     return expected, (chunked, take_gradient(model)), largest.tokens
 
 
+@pytest.mark.parametrize(("kind", "dtype"), [("plain", torch.bfloat16), ("capped", torch.float32)])
+def test_the_loss_converts_the_logits_of_a_plain_head_itself(kind, dtype):
+    """A conversion outside the compiled loss would write and read all logits and their gradients in fp32."""
+    model, received = build(kind), set()
+
+    def recording_loss(logits, targets):
+        received.add(logits.dtype)
+        return summed_loss(logits, targets)
+
+    precision = MixedPrecision(model, torch.device("cpu"), "bf16")
+    accumulate_gradient(model, recording_loss, make_batch(), precision, torch.tensor(1))
+    assert received == {dtype}
+
+
 @pytest.mark.parametrize("has_torch_loss", [True, False])
 @pytest.mark.parametrize("kind", MODELS)
 def test_chunks_give_the_same_loss_and_gradient(kind, has_torch_loss, monkeypatch):

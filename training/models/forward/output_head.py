@@ -40,11 +40,11 @@ class OutputHead:
         return self.scale == 1.0 and self.cap is None
 
     def logits(self, hidden: Tensor) -> Tensor:
-        """Return the logits in fp32."""
+        """A linear head leaves them in the dtype of the product, so that a compiled loss can fuse their conversion."""
         values = head_product(hidden, self.weight, self.bias)
         if self.deltas is not None:
             values = add_to_logits(values, hidden, *self.deltas)
-        return self.transform(values.float())
+        return values if self.is_linear else self.transform(values.float())
 
     def transform(self, values: Tensor) -> Tensor:
         if self.cap is not None:
