@@ -51,7 +51,8 @@ test-slow: $(READY)  ## longer sweeps of what the other two cover; takes hours
 	$(PYTEST) --stand-in $(WITH_DEVICES) -m slow
 	$(PYTEST) -n auto tests -m slow
 
-test-gpu: $(READY)  ## the device tests and a speed comparison on this machine's GPU, as a report to send us
+test-gpu: $(READY)  ## gossamer doctor --gpu, then the device tests and a comparison with other trainers on this machine's GPU
+	@$(BIN)/gossamer doctor --gpu
 	@$(BIN)/python -m benchmarks.throughput.gpu_report $(WITH_DEVICES)
 
 # For some cards or cases: make test-cuda CARDS=rtx-2070 ARGS='-k streamed'

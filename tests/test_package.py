@@ -18,7 +18,7 @@ from packaging.requirements import Requirement
 from packaging.tags import sys_tags
 from packaging.utils import parse_wheel_filename
 
-from tests.sources import FOLDERS, ROOT
+from tests.sources import FOLDERS, ROOT, build_wheel, copy_checkout
 
 
 @pytest.fixture
@@ -110,17 +110,7 @@ def test_pth_line_only_affects_the_legacy_command(backend: ModuleType, tmp_path:
 
 @pytest.fixture(scope="module")
 def checkout(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """A copy of the sources as git writes them with ``core.symlinks=false``."""
-    copy = tmp_path_factory.mktemp("checkout")
-    links = set(FOLDERS.values()) - {"gossamer"}
-    for folder in (*links, "gossamer", "scripts"):
-        skipped = "__pycache__", "_kernels*", *(links if folder == "gossamer" else ())
-        shutil.copytree(ROOT / folder, copy / folder, ignore=shutil.ignore_patterns(*skipped))
-    for name in links:
-        (copy / "gossamer" / name).write_text(f"../{name}")
-    for name in ("pyproject.toml", "MANIFEST.in", "README.md", "LICENSE"):
-        shutil.copy(ROOT / name, copy)
-    return copy
+    return copy_checkout(tmp_path_factory.mktemp("checkout"))
 
 
 def python(*arguments: str | Path, folder: Path, **variables: str) -> str:
@@ -140,12 +130,11 @@ def test_checkout_without_symlinks_runs(checkout: Path) -> None:
 
 
 def test_checkout_without_symlinks_builds_a_complete_wheel(checkout: Path, tmp_path: Path) -> None:
-    code = "import sys; sys.path[0] = 'scripts'; import build_backend; build_backend.build_wheel(sys.argv[1])"
     stale = checkout / "build" / "lib" / "gossamer" / "deleted_module.py"
     stale.parent.mkdir(parents=True)
     stale.touch()
-    assert "kernels were not compiled" in python("-c", code, tmp_path, folder=checkout, CC="false")
-    (wheel,) = tmp_path.glob("*-any.whl")
+    wheel, output = build_wheel(checkout, tmp_path)
+    assert "kernels were not compiled" in output
     expected = {
         "/".join([*package.split("."), *file.relative_to(checkout / folder).parts])
         for package, folder in FOLDERS.items()

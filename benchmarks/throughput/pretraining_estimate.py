@@ -18,6 +18,7 @@ from benchmarks.memory import cards
 from benchmarks.memory.fake_trace import traced_peak
 from benchmarks.memory.models import workload_for
 from benchmarks.throughput.roofline import BANDWIDTH_SHARE, PRODUCT_SHARE, RTX_3060, RTX_4090, Card, Roofline
+from gossamer.node.gpu_report.synthetic import pretraining_spec
 from gossamer.node.home.config import NodeConfig
 from gossamer.node.planning.model_sizes import member_needs
 from gossamer.node.planning.request import TRAFFIC_BYTES
@@ -28,9 +29,7 @@ from gossamer.training.inner.planner import plan_memory
 from gossamer.training.inner.step_cost import ATTENDED_SHARE, step_cost
 from gossamer.training.inner.workload import Workload
 from gossamer.training.models.sized_model import shape_for
-from gossamer.training.spec.defaults import fine_tuning_run
-from gossamer.training.spec.models import HuggingFaceSpec
-from gossamer.training.spec.pretraining import TOKENS_PER_PARAMETER, Pretraining, pretraining_context
+from gossamer.training.spec.pretraining import TOKENS_PER_PARAMETER
 from gossamer.training.spec.run_spec import SHARDED_READING_POWER, RunSpec
 from gossamer.training.spec.sizes import size_text
 
@@ -51,12 +50,8 @@ class SizedRun:
 
     @classmethod
     def of(cls, size: int = README_SIZE, tokens: int = SMOLLM2_TOKENS) -> SizedRun:
-        """Return what ``--from-scratch --size`` plans for GPUs, apart from the number of steps."""
         shape = shape_for(size, tokens)
-        rules = Pretraining(parameters=shape.parameters, width=shape.width, for_gpus=True)
-        model = HuggingFaceSpec(from_scratch=True, context=pretraining_context(None, for_gpus=True))
-        spec = fine_tuning_run("sized", model=model, source="jsonl", parameters=size, accelerated=True)
-        return cls(shape.config(), rules.applied_to(spec))
+        return cls(shape.config(), pretraining_spec(shape))
 
     @property
     def work(self) -> Workload:

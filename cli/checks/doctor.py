@@ -1,6 +1,6 @@
 """``gossamer doctor``: run the checks and print each problem with its fix.
 
-The command changes nothing. Any process or connection that it starts ends with it.
+The command changes nothing, and may only write a report. Any process or connection that it starts ends with it.
 """
 
 from __future__ import annotations
@@ -21,6 +21,7 @@ from gossamer.cli.common import CommandContext
 from gossamer.cli.exit_codes import ExitCode
 from gossamer.cli.inputs.invites import read_invite
 from gossamer.common.errors import SwarmKeyError
+from gossamer.common.formatting import pluralize
 from gossamer.node.home.config import ConfigError, NodeConfig
 from gossamer.node.home.folder import Home
 from gossamer.node.runs.run_options import load_run_config
@@ -54,6 +55,14 @@ def doctor(
             help="Write findings, versions, settings and logs to a zip file for a bug report. Keys are never included.",
         ),
     ] = None,
+    gpu: Annotated[
+        bool,
+        typer.Option(
+            "--gpu",
+            help="Instead, spend a few minutes on the GPU: compare its results with the CPU's, measure its speed and"
+            " memory, and write gossamer-gpu-report.txt.",
+        ),
+    ] = False,
 ) -> None:
     """Check the installation, settings, disk, network and GPU for problems.
 
@@ -66,6 +75,10 @@ def doctor(
     from gossamer.cli.checks.registry import CHECKS
     from gossamer.cli.checks.running import status_if_any
 
+    if gpu:
+        if invite or bootstrap or bundle:
+            raise typer.BadParameter("--gpu cannot be combined with an invite, --bootstrap or --bundle")
+        return _report_on_gpu(common)
     if bundle is not None:
         check_bundle_path(bundle)
     context = _check_context(common, invite, bootstrap or [])
@@ -87,6 +100,34 @@ def doctor(
         lines += [f"      {escape(name):<16} {about}" for name, about in contents.items()]
     common.print(result, "\n".join(lines))
     if result["failed"]:
+        raise typer.Exit(ExitCode.CHECK_FAILED)
+
+
+def _report_on_gpu(common: CommandContext) -> None:
+    from gossamer.cli.checks.gpu import REPORT_FILE, check_gpu, write_report
+    from gossamer.node.gpu_report.lines import NO_GPU
+
+    device = load_run_config(common.home, common.home.remembered_run(), os.environ).config.device
+    findings: list[Finding] = []
+    has_report = False
+    for section in check_gpu("auto" if device == "cpu" else device, common.hint):
+        findings += section
+        if not common.json:
+            common.out().print("\n".join(text for each in section for text in _lines(each)), soft_wrap=True)
+        if has_report := findings[0].found != NO_GPU:
+            write_report(
+                findings
+            )  # Part of the report survives even if the next section crashes the machine.
+    failed = _count(findings, "fail")
+    summary = (
+        f"{pluralize(len(findings), 'check')}: {failed} failed, {_count(findings, 'warn')} with warnings"
+    )
+    if has_report:
+        summary += f"\nwrote {REPORT_FILE}, without paths or names; please send it to us, even if all is well"
+    common.print(
+        {"findings": findings, "failed": failed, "report": str(REPORT_FILE) if has_report else None}, summary
+    )
+    if failed:
         raise typer.Exit(ExitCode.CHECK_FAILED)
 
 

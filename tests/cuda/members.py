@@ -3,19 +3,15 @@
 from __future__ import annotations
 
 import ctypes
-import json
 import os
-import random
 from dataclasses import dataclass, replace
 from pathlib import Path
 
-import msgspec
-import tokenizers
 import torch
 
 from benchmarks.memory.cards import FREE_RAM_BYTES, GIB
-from benchmarks.memory.models import workload_for
 from gossamer.node.base.execution_plan import plan_execution
+from gossamer.node.gpu_report.synthetic import SyntheticRun
 from gossamer.node.home.config import NodeConfig
 from gossamer.node.trainer.building import build_trainer
 from gossamer.node.trainer.protocol import Prepare
@@ -28,12 +24,8 @@ from gossamer.training.models.loading.pretrained_weights import WEIGHTS
 from gossamer.training.models.pretrained import Pretrained
 from gossamer.training.safetensors_header import encode_header, lay_out
 from gossamer.training.spec.run_spec import RunSpec, canonical_bytes
-from gossamer.training.spec.sections import JsonlDataSpec
 
 CUDA = torch.device("cuda")
-DOCUMENTS, HELD_OUT_BYTES = 300, 8192
-ACCUMULATE_MAX = 2
-"""Further batches of a step would only repeat the same calls."""
 WORKSPACE_BYTES = 80 << 20
 """What cuBLAS takes from PyTorch's allocator, which the estimates leave out."""
 
@@ -65,46 +57,20 @@ class Member:
 
 def member_of(spec: RunSpec, config: dict, folder: Path, *, kind=Trainer, **settings) -> Member:
     """``config`` is the model's config.json, and ``settings`` are those of the node."""
-    work = workload_for(config, spec)
-    spec = msgspec.structs.replace(
-        spec,
-        data=JsonlDataSpec(held_out_bytes=HELD_OUT_BYTES),
-        model=msgspec.structs.replace(spec.model, files="0" * 64, files_bytes=1, parameters=work.parameters),
-    )
-    if work.accumulate > ACCUMULATE_MAX:
-        spec = msgspec.structs.replace(
-            spec, train=msgspec.structs.replace(spec.train, accumulate=ACCUMULATE_MAX)
-        )
-    data = _write_documents(folder / "documents.jsonl", work.context)
-    node = NodeConfig(**{"device": "cuda", "data_path": data, "compile": False} | settings)
-    pretrained = Pretrained(json.dumps(config), _tokenizer_of(work.vocabulary))
+    run = SyntheticRun.of(spec, config, folder)
+    spec, pretrained = run.spec, run.pretrained
+    node = NodeConfig(**{"device": "cuda", "data_path": run.data_file, "compile": False} | settings)
     machine = replace(detect_capabilities(CUDA), host_memory=FREE_RAM_BYTES)
     plan = plan_execution(node, spec, pretrained.config, folder, machine)
     setup = Prepare(canonical_bytes(spec), node, folder / "home", folder / "run", peer="member")
     base = _write_empty_weights(folder / "base", pretrained, plan)
     trainer = build_trainer(kind, setup, pretrained, plan, base)
-    return Member(trainer, plan, memory_needed(machine, workload_for(config, spec), plan))
+    return Member(trainer, plan, memory_needed(machine, run.work, plan))
 
 
 def host_waits() -> int:
     """Return how often this process has waited for the device."""
     return ctypes.CDLL(None).empty_driver_waits()
-
-
-def _tokenizer_of(vocabulary: int) -> str:
-    words = tokenizers.models.WordLevel({str(number): number for number in range(vocabulary)}, "0")
-    tokenizer = tokenizers.Tokenizer(words)
-    tokenizer.pre_tokenizer = tokenizers.pre_tokenizers.Whitespace()
-    return tokenizer.to_str()
-
-
-def _write_documents(file: Path, context: int) -> Path:
-    """A digit is one token, and the average document fills half of the context."""
-    rng = random.Random(0)
-    lengths = [8 + int(rng.expovariate(2 / context)) for _ in range(DOCUMENTS)]
-    texts = (" ".join(rng.choices("0123456789", k=length)) for length in lengths)
-    file.write_text("".join(json.dumps({"text": text}) + "\n" for text in texts))
-    return file
 
 
 def _write_empty_weights(folder: Path, pretrained: Pretrained, plan: MemoryPlan) -> Path:
