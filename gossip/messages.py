@@ -24,6 +24,9 @@ Label = Annotated[str, Meta(max_length=64)]
 
 BLOB_BYTES_MAX = 1 << 33
 """Fits the largest model in fp32. Earlier releases accept 1 GiB, which is enough for the runs that they support."""
+REPAIRS_MAX = 3
+"""The most loss spikes that a run repairs by itself."""
+Repairs = Annotated[int, Meta(ge=1, le=REPAIRS_MAX)]
 BLOCKED_MAX = 128
 """The most peers that a node blocks. Its heartbeat lists them."""
 

@@ -383,6 +383,8 @@ class KeptMerge(msgspec.Struct, frozen=True, kw_only=True):
     """This node's step at that merge; None if only other members have kept it."""
     voters: list[str]
     """The members that vote to return to it."""
+    repair_voters: list[str] = []
+    """The members that measure a loss spike, and vote to return to it with a lower rate."""
 
 
 class RollbackStatus(msgspec.Struct, frozen=True, kw_only=True):
@@ -390,6 +392,10 @@ class RollbackStatus(msgspec.Struct, frozen=True, kw_only=True):
     votes_needed: int
     last_height: int
     """The merge that carried out the last rollback; 0 for none."""
+    repairs: int = 0
+    """The number of loss spikes that the run has repaired."""
+    rate_factor: float = 1.0
+    """The share of the spec's learning rate that is in force since."""
 
 
 class StewardStatus(msgspec.Struct, frozen=True, kw_only=True):

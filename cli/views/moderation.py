@@ -90,10 +90,16 @@ def rollback_text(status: NodeStatus, rollback: RollbackStatus) -> str:
             f"{len(merge.voters)} of {pluralize(rollback.votes_needed, 'vote')} needed"
             if merge.voters
             else "",
+            f"{pluralize(len(merge.repair_voters), 'vote')} for a repair" if merge.repair_voters else "",
         ]
         lines.append(f"merge {merge.height:<6} {', '.join(filter(None, facts))}")
     if rollback.last_height:
         lines.append(f"the last rollback was merge {rollback.last_height}")
+    if rollback.repairs:
+        repairs = pluralize(rollback.repairs, "repair")
+        lines.append(
+            f"after {repairs}, the learning rate is {rollback.rate_factor:g} times that of the run spec"
+        )
     return "\n".join([*lines, _rollback_advice(status, rollback)])
 
 

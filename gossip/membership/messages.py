@@ -28,7 +28,8 @@ RegisterKind = Annotated[str, Meta(min_length=1, max_length=16)]
 FINISH_IN_S_MAX = 366 * 86400.0
 MERGE_INTERVAL_S_MAX = 86_400
 RESULTS_VOTED_MAX = 64
-"""The most results that a heartbeat's vote may list. A merge that is kept for a steward may have more."""
+"""The most results that a RollbackVote in a heartbeat may list. A DigestVote can name a merge with more."""
+MERGES_VOTED_MAX = 4
 REGISTER_BODY_BYTES_MAX = 12 << 10
 RegisterBody = Annotated[bytes, Meta(max_length=REGISTER_BODY_BYTES_MAX)]
 
@@ -85,7 +86,7 @@ class DataClaim(GossipMessage, frozen=True):
 
 
 class RollbackVote(GossipMessage, frozen=True):
-    """A vote to return to the merge at ``height``, which had these ``results``."""
+    """Up to recipe 5, a vote to return to the merge at ``height``, which had these ``results``."""
 
     height: Annotated[int, Meta(ge=1, le=2**53)]
     results: Annotated[tuple[BlobRef, ...], Meta(min_length=1, max_length=1024)]
@@ -93,14 +94,32 @@ class RollbackVote(GossipMessage, frozen=True):
     """The height of the last rollback that the voter knows. The vote lapses with the next one."""
 
 
-class Votes(GossipMessage, frozen=True):
+class NamedMerge(GossipMessage, frozen=True):
+    """The merge at ``height``, whose results have this digest."""
+
+    height: Annotated[int, Meta(ge=1, le=2**53)]
+    results: Hash
+
+
+class DigestVote(GossipMessage, frozen=True):
+    """From recipe 6, a vote to return to any one of these ``merges``."""
+
+    merges: Annotated[tuple[NamedMerge, ...], Meta(min_length=1, max_length=MERGES_VOTED_MAX)]
+    after: Count
+    """As in RollbackVote."""
+
+
+class Votes(GossipMessage, frozen=True, kw_only=True):
     """A member's votes in a run with ``merge.robust``."""
 
     blocked: Annotated[
         list[Annotated[bytes, Meta(min_length=16, max_length=16)]], Meta(max_length=BLOCKED_MAX)
     ]
     """The peers that it blocks, each as the first 16 bytes of the BLAKE3 of its id."""
-    rollback: RollbackVote | None
+    rollback: RollbackVote | DigestVote | None
+    """The rollback that the member's operator asks for."""
+    repair: DigestVote | UnsetType = UNSET
+    """The last good merges, while the member measures a loss spike."""
 
 
 class Heartbeat(GossipMessage, frozen=True, kw_only=True):

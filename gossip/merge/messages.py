@@ -13,7 +13,7 @@ from msgspec import UNSET, Meta, UnsetType
 
 from gossamer.common.cbor import Broadcast
 from gossamer.common.limits import DEFAULT_LIMITS
-from gossamer.gossip.messages import Ack, BlobRef, Count, GossipMessage, Hash, PeerText, Signature
+from gossamer.gossip.messages import Ack, BlobRef, Count, GossipMessage, Hash, PeerText, Repairs, Signature
 from gossamer.gossip.stewards.messages import DecisionList
 from gossamer.p2p.transport import ProtocolName
 
@@ -117,7 +117,7 @@ class Standing(GossipMessage, frozen=True):
     last_height: Count
 
 
-class Review(GossipMessage, frozen=True):
+class Review(GossipMessage, frozen=True, kw_only=True):
     """The part of a record that exists only with ``merge.robust``."""
 
     verdicts: Annotated[list[Verdict], Meta(max_length=_PARTITIONS_MAX)]
@@ -130,6 +130,8 @@ class Review(GossipMessage, frozen=True):
     """The height of the latest record that carried out a rollback; 0 for none."""
     restores: Count
     """The height of the earlier merge whose results this record repeats instead of averaging; normally 0."""
+    repairs: Repairs | UnsetType = UNSET
+    """From recipe 6, the number of rollbacks so far that have halved the learning rate. Absent while there are none."""
 
 
 class MemberWork(GossipMessage, frozen=True):
@@ -151,6 +153,7 @@ class BranchHead(GossipMessage, frozen=True, kw_only=True):
     participants_total: Count
     results: Annotated[list[BlobRef], Meta(max_length=_PARTITIONS_MAX)]
     work: Annotated[list[MemberWork], Meta(max_length=WORK_MEMBERS_MAX)]
+    repairs: Repairs | UnsetType = UNSET
 
 
 Kept = Literal["both", "own", "other"]

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from typing import Annotated
 
-from msgspec import Meta
+from msgspec import UNSET, Meta, UnsetType
 
-from gossamer.gossip.messages import BLOCKED_MAX, Count, GossipMessage, Hash, PeerText, Signature
+from gossamer.gossip.messages import BLOCKED_MAX, Count, GossipMessage, Hash, PeerText, Repairs, Signature
 from gossamer.p2p.transport import ProtocolName
 
 DECISIONS_PROTOCOL = ProtocolName("/gossamer/decisions/1")
@@ -36,12 +36,14 @@ class EndRun(GossipMessage, frozen=True):
     """True if the steward's held-out loss is the reason."""
 
 
-class RollBack(GossipMessage, frozen=True):
+class RollBack(GossipMessage, frozen=True, kw_only=True):
     """Returns the run to the merge at ``height`` and ``point``, whose results have this digest."""
 
     height: Annotated[int, Meta(ge=1, le=2**53)]
     point: Count
     results: Hash
+    repairs: Repairs | UnsetType = UNSET
+    """If it repairs a loss spike, the number of the run's repairs including this one."""
 
 
 class CancelRollBack(GossipMessage, frozen=True):

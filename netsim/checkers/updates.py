@@ -193,3 +193,4 @@ class ExactUpdates(BaseChecker):
         self.hook(host.contributions.contribute).before(contribute)
         self.hook(host.sums.sum_partition).before(sum_partition)
         self.hook(host.values.settle).after(settled)
+        self.hook(host.values.forget_residuals).before(residuals.clear)

@@ -125,6 +125,7 @@ class Quadratic:
         self.step = 0
         self.stage = (0, spec.train.steps)
         self.swarm_gain = 1.0
+        self.rate_factor = 1.0
         self.tokens = 0
         self.reader: SharedReader | None = None
         self._reads = False

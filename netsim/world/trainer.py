@@ -164,6 +164,7 @@ class SimTrainer(BuiltinHandle):
             return NO_STEPS
         learner = self.learner
         learner.stage, learner.swarm_gain = self.stage, self.swarm_gain
+        learner.rate_factor = self.rate_factor
         report = learner.run_slice(steps)
         self.step, self.idle_steps, self.tokens = learner.step, learner.idle_steps, learner.tokens
         process.end_step()

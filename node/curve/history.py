@@ -13,6 +13,7 @@ import msgspec
 from msgspec.structs import replace
 
 from gossamer.gossip.stored_file import HASHED_JSON, StoredFile
+from gossamer.node.curve.spikes import SpikeWatch
 from gossamer.node.status import CurvePoint, HeldOutCurve, MergeReport
 
 POINTS_MAX = 200
@@ -57,6 +58,7 @@ class Curve(msgspec.Struct, frozen=True, kw_only=True):
     best: BestMerge | None = None
     worse_points: int = 0
     """How many of the latest points in a row are clearly worse than ``lowest``."""
+    spikes: SpikeWatch = SpikeWatch()
     is_complete: bool = False
     """True if the last point is the run's final merge."""
     stopped_early: bool = False
@@ -67,7 +69,9 @@ class Curve(msgspec.Struct, frozen=True, kw_only=True):
     def has_stopped(self) -> bool:
         return self.stopped_early or self.stopped_on_request
 
-    def with_point(self, measurement: Measurement, *, is_final: bool = False) -> Curve:
+    def with_point(
+        self, measurement: Measurement, *, training_loss: float | None = None, is_final: bool = False
+    ) -> Curve:
         """Return the curve with a new last point. It replaces points of an abandoned branch of the merge chain."""
         point, lowest = measurement.point, self.lowest
         earlier = [other for other in self.points if other.height < point.height]
@@ -79,6 +83,7 @@ class Curve(msgspec.Struct, frozen=True, kw_only=True):
             points=_thinned([*earlier, point], keep=None if lowest is None else lowest.point),
             lowest=lowest,
             worse_points=self.worse_points + 1 if is_worse else 0,
+            spikes=self.spikes.with_point(point, training_loss),
             is_complete=is_final,
         )
 
@@ -103,17 +108,6 @@ class Curve(msgspec.Struct, frozen=True, kw_only=True):
             return None
         return {"best": self.best.point, "latest": self.points[-1]}
 
-    def problem(self, rate: str = "the learning rate") -> str:
-        if self.lowest is None or not self.is_rising:
-            return ""
-        lowest, last = self.lowest.point, self.points[-1]
-        export = " To export the best merge: gossamer export --which best --out best" if self.best else ""
-        return (
-            f"the held-out loss has risen from {lowest.loss:.4f} at step {lowest.step:,} to {last.loss:.4f} at step"
-            f" {last.step:,}: the model is overfitting, or {rate} is too high. In the next run, use"
-            f" more data or fewer steps.{export}"
-        )
-
     def summary(self) -> HeldOutCurve | None:
         if not self.points:
             return None
@@ -121,7 +115,7 @@ class Curve(msgspec.Struct, frozen=True, kw_only=True):
             points=self.points,
             best=None if self.best is None else self.best.point,
             sample_size=self.sample_size,
-            rising=self.is_rising,
+            rising=self.is_rising or self.spikes.stays_far,
             best_is_clear=self.better_merge() is not None,
         )
 

@@ -9,12 +9,15 @@ import torch
 from torch import Tensor
 
 from gossamer.node.curve.history import Curve, Measurement
+from gossamer.node.curve.spikes import LASTING_POINTS, LASTING_STEPS
 from gossamer.node.status import CurvePoint
 
 TIME_SHARE = 0.025
 """The share of training time to spend on measurements. It leaves room below 3% for one that is slower than expected."""
 GAP_SHARE = 0.02
 """Points are at least this fraction of the steps so far apart, so that a long run writes the best merge rarely."""
+URGENT_GAP_SHARE = 0.005
+"""The same while a spike is suspected."""
 BLOCKS = 16
 LOSS_MAX = 1000.0
 """The loss of a single target is capped at this value, which also stands in for one that is not a number."""
@@ -41,6 +44,12 @@ class TimeBudget:
 
 def is_point_due(curve: Curve, budget: TimeBudget, step: int) -> bool:
     return step >= (1 + GAP_SHARE) * curve.last_step and budget.allows_measurement()
+
+
+def is_point_urgent(curve: Curve, step: int, training_loss: float | None) -> bool:
+    """Return whether to measure regardless of the budgets. The points that confirm a spike span its least duration."""
+    gap = max(URGENT_GAP_SHARE * curve.last_step, LASTING_STEPS / (LASTING_POINTS - 1))
+    return step >= curve.last_step + gap and curve.spikes.suspects_spike(training_loss)
 
 
 def measurement_of(piece_losses: Sequence[Tensor], *, step: int, height: int) -> Measurement:

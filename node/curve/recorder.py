@@ -20,8 +20,9 @@ from msgspec.structs import replace
 from torch import Tensor
 
 from gossamer.common.errors import GossamerError
+from gossamer.gossip.notifier import ChangeNotifier
 from gossamer.node.curve.history import BestMerge, Curve, Measurement
-from gossamer.node.curve.measuring import TimeBudget, is_point_due, measurement_of
+from gossamer.node.curve.measuring import TimeBudget, is_point_due, is_point_urgent, measurement_of
 from gossamer.node.curve.storage import best_of, read_best, read_curve, write_best, write_curve
 from gossamer.node.estimates.write_budget import WriteBudget
 from gossamer.node.estimates.write_sizes import best_merge_writes
@@ -48,6 +49,9 @@ class AdoptedMerge:
     step: int
     tokens: int
     """Tokens of all members in this merge and those before it."""
+    training_loss: float | None
+    """This node's smoothed loss. Without it, a spike cannot be distinguished from overfitting, and is not repaired."""
+    rollback_height: int
 
 
 class CurveRecorder:
@@ -72,6 +76,7 @@ class CurveRecorder:
         """The heights of the last branch that lacked other members' data. Later merges are not compared with them."""
         self.budget = TimeBudget()
         self.curve = Curve()
+        self.measured = ChangeNotifier()
         self.problem = ""
         """Why the last write failed; empty if it succeeded."""
 
@@ -111,11 +116,13 @@ class CurveRecorder:
 
     def offer(self, merge: AdoptedMerge) -> None:
         """Start measuring ``merge`` in the background if a point is due."""
-        is_due = is_point_due(self.curve, self.budget, merge.step) and not self._trainer.is_released
+        is_due = is_point_due(self.curve, self.budget, merge.step)
         # Any point may be the best so far, whose weights are written.
         rest_s = self._writes.best_merge_interval_s(best_merge_writes(4 * self._trainer.size.values))
         is_due &= trio.current_time() >= self._best_written_s + rest_s
-        if self._evaluator and is_due and self._merges_in.statistics().tasks_waiting_receive:
+        is_due |= is_point_urgent(self.curve, merge.step, merge.training_loss)
+        is_due |= merge.rollback_height != self.curve.spikes.rollback_height
+        if self.can_measure and is_due and self._merges_in.statistics().tasks_waiting_receive:
             self._merges_in.send_nowait(merge)
 
     async def run(self) -> None:
@@ -198,6 +205,7 @@ class CurveRecorder:
 
     async def _add(self, merge: AdoptedMerge, *, is_final: bool) -> None:
         report, step, tokens = merge.report, merge.step, merge.tokens
+        training_loss, rollback_height = merge.training_loss, merge.rollback_height
         async with self._lock:
             await self._prepare()
             weights = await self._trainer.in_background(partial(_flat_weights, merge.state))
@@ -213,13 +221,14 @@ class CurveRecorder:
                 lowest is not None and lowest.point.height in one_sided and report.height >= one_sided.stop
             )
             earlier = replace(self.curve, lowest=None) if starts_over else self.curve
-            curve = earlier.with_point(measurement, is_final=is_final)
-            if curve.is_rising and not self.curve.is_rising:
-                log.warning("problem", text=curve.problem())
+            if starts_over or rollback_height != earlier.spikes.rollback_height:
+                earlier = replace(earlier, spikes=earlier.spikes.restarted(rollback_height))
+            curve = earlier.with_point(measurement, training_loss=training_loss, is_final=is_final)
             if starts_over or curve.best is None or measurement.point.loss < curve.best.point.loss:
                 await self._save_with_best(curve, BestMerge(measurement.point, report, tokens), weights)
             else:
                 await self._save(curve)
+            self.measured.notify()
 
     async def _prepare(self) -> None:
         """Choose the sample. If it or the base model's precision has changed, start a new curve from the best merge."""

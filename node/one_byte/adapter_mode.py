@@ -21,6 +21,7 @@ from gossamer.gossip.membership.messages import Heartbeat
 from gossamer.gossip.membership.states import KEEPING, PAUSED, is_paused
 from gossamer.gossip.probes.batches import ProbeBatch
 from gossamer.node.base.base import start_ref
+from gossamer.node.curve.warning import rise_warning
 from gossamer.node.mode import Mode
 from gossamer.node.model.one_byte_result import check_kind, provenance_of, subspace_ref
 from gossamer.node.model.weights import Provenance, Weights, WeightsKind
@@ -347,6 +348,6 @@ class AdapterMode(OneByteMode):
             self._node.pause.problem,
             *super().problems(),
             worse,
-            recorder.curve.problem("step_size"),
+            rise_warning(recorder.curve, initial=outcome.loss_before, rate="step_size"),
             recorder.problem,
         ]

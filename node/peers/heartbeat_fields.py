@@ -8,7 +8,7 @@ from typing import NamedTuple
 from msgspec import UNSET
 from msgspec.structs import replace
 
-from gossamer.gossip.membership.messages import RESULTS_VOTED_MAX, Heartbeat
+from gossamer.gossip.membership.messages import RESULTS_VOTED_MAX, DigestVote, Heartbeat, RollbackVote, Votes
 from gossamer.gossip.membership.states import KEEPING
 from gossamer.gossip.messages import GossipMessage
 from gossamer.training.spec.run_spec import RunSpec
@@ -64,10 +64,15 @@ def is_allowed_in(spec: RunSpec, body: GossipMessage) -> bool:
         (body.data is UNSET or spec.train.sampling is not UNSET)
         and (body.pace is UNSET or spec.schedule.preset == "adaptive")
         and (body.stop_or_idle is UNSET or spec.train.patience is not UNSET or spec.is_custom)
-        and (body.votes is UNSET or spec.merge.robust is True)
-        and not (body.votes and body.votes.rollback and len(body.votes.rollback.results) > RESULTS_VOTED_MAX)
+        and (body.votes is UNSET or (spec.merge.robust is True and _are_allowed_in(spec, body.votes)))
         and (body.finish is UNSET or spec.rules.finishes_on_request)
         and (body.finish_in_s is UNSET or spec.has_deadlines)
         and (body.fingerprint is UNSET or (spec.is_custom and spec.rules.shares_program_state))
         and (body.loss >= 0 or spec.is_custom)
     )
+
+
+def _are_allowed_in(spec: RunSpec, votes: Votes) -> bool:
+    if isinstance(votes.rollback, RollbackVote) and len(votes.rollback.results) > RESULTS_VOTED_MAX:
+        return False
+    return spec.rules.has_repairs or not (votes.repair or isinstance(votes.rollback, DigestVote))

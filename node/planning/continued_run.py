@@ -30,9 +30,10 @@ from gossamer.node.planning.remaining_run import remaining_spec, with_reading_of
 from gossamer.node.planning.request import RunRequest, with_context, with_traffic_budget
 from gossamer.node.planning.shared_data import DataToShare, stored_location, with_shared_data
 from gossamer.node.planning.text_checks import text_warnings
-from gossamer.node.runs.lineage import continued_rate, with_earlier
+from gossamer.node.runs.lineage import continued_rate, with_earlier, with_rate_in_force
 from gossamer.node.runs.past_runs import PastRun, has_model
 from gossamer.node.runs.run_options import load_run_config
+from gossamer.node.runs.stored_run import StoredRun
 from gossamer.training.data.loading.location import DataLocation
 from gossamer.training.data.parsing.columns import Columns
 from gossamer.training.spec import defaults
@@ -85,7 +86,7 @@ def remembered_data(home: Home, past: PastRun) -> tuple[Path | None, Columns | N
 
 
 def plan_continued_run(
-    home: Home, past: PastRun, trained: EarlierSpec, request: RunRequest, config: NodeConfig, doing: Doing
+    home: Home, past: StoredRun, trained: EarlierSpec, request: RunRequest, config: NodeConfig, doing: Doing
 ) -> RunPlan:
     """Fit the spec of ``past`` to the data and the length of ``request``. Raises GossamerError.
 
@@ -93,7 +94,7 @@ def plan_continued_run(
     """
     keeps_data = past.spec.shared_data is not None and request.data is None
     has_same_data = keeps_data or _is_own_data_of(home, past, request.data)
-    earlier = _with_reader(past.spec, has_same_data=has_same_data)
+    earlier = _with_reader(with_rate_in_force(past), has_same_data=has_same_data)
     if keeps_data:
         spec, location = defaults.for_new_run(earlier), _shared_data(home, past)
     else:
@@ -197,7 +198,7 @@ def _as_fine_tune(spec: RunSpec, earlier: str, data: DataSummary, request: RunRe
 
 def plan_remaining_run(
     home: Home,
-    past: PastRun,
+    past: StoredRun,
     done: int,
     trained: EarlierSpec,
     request: RunRequest,

@@ -8,15 +8,16 @@ from gossamer.common.errors import GossamerError, UsageError
 from gossamer.node.planning.length import with_warmup_for
 from gossamer.node.planning.request import RunRequest
 from gossamer.node.planning.shared_data import with_shared_data
-from gossamer.node.runs.lineage import rate_reached
+from gossamer.node.runs.lineage import rate_reached, with_rate_in_force
 from gossamer.node.runs.past_runs import PastRun
+from gossamer.node.runs.stored_run import StoredRun
 from gossamer.training.spec.run_spec import RunSpec
 from gossamer.training.spec.sections import CONTINUED_RUNS_MAX, decay_share_of, with_learning_rate
 
 
-def remaining_spec(past: PastRun, done: int, request: RunRequest) -> RunSpec:
+def remaining_spec(past: StoredRun, done: int, request: RunRequest) -> RunSpec:
     """Return the spec for ``past`` after step ``done``. It keeps the recipe, on which the data's order depends."""
-    spec, total = past.spec, past.spec.train.steps
+    spec, total = with_rate_in_force(past), past.spec.train.steps
     _check(spec, done, request)
     if (shared := spec.shared_data) and shared.epochs:
         left = 1 - done / total

@@ -38,7 +38,7 @@ def loss_of_guessing(spec: RunSpec, vocabulary: int | None = None) -> float | No
 class LossMonitor:
     def __init__(self, spec: RunSpec) -> None:
         self.loss: float | None = None
-        """Smoothed; None before the first step."""
+        """Smoothed; None before the first step, and until the first one after a rollback."""
         self._weight = 0.0
         """The total weight of the losses in the average. Dividing by it removes the bias toward the first one."""
         self._guessing = loss_of_guessing(spec)
@@ -62,6 +62,10 @@ class LossMonitor:
             self._initial_loss_sum += steps * loss
             self._initial_steps += steps
         self._worse_steps = self._worse_steps + steps if loss > self._limit else 0
+
+    def forget(self) -> None:
+        """Start a new average, because a rollback has replaced the weights that had these losses."""
+        self.loss, self._weight, self._worse_steps = None, 0.0, 0
 
     @property
     def _limit(self) -> float:

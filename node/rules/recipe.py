@@ -39,6 +39,7 @@ class Recipe(MergeRules):
             decides_forks_by_heads=spec.rules.decides_forks_by_heads,
             distrusts_branches=spec.distrusts_branches,
             adapts_momentum=spec.adapts_momentum,
+            has_repairs=spec.rules.has_repairs,
             stewards=spec.stewards or (),
             weighting=outer.weighting,
         )

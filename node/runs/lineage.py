@@ -21,7 +21,7 @@ from gossamer.training.spec.earlier import DATA_CHARS_MAX, MEMBERS_MAX, EarlierM
 from gossamer.training.spec.models import MlpSpec
 from gossamer.training.spec.pretraining import is_pretraining
 from gossamer.training.spec.run_spec import RunSpec
-from gossamer.training.spec.sections import CONTINUED_RUNS_MAX
+from gossamer.training.spec.sections import CONTINUED_RUNS_MAX, with_learning_rate
 
 NO_TRAINING = EarlierSpec(tokens=0, length=0, peak_rate=0.0, planned_rate=0.0, runs=(), members=())
 RATE_TOLERANCE = 0.1
@@ -42,6 +42,15 @@ def continued_rate(spec: RunSpec, earlier: EarlierSpec) -> float:
 def rate_reached(spec: RunSpec, step: int) -> float:
     """Return the learning rate at ``step``, or the peak during the warm-up."""
     return learning_rate(spec.optimizer, spec.train.steps, max(step, spec.optimizer.warmup_steps))
+
+
+def with_rate_in_force(run: StoredRun) -> RunSpec:
+    """Return the spec of ``run``, with the peak rate to which its repairs have lowered it."""
+    spec = run.spec
+    if run.rate_factor == 1:
+        return spec
+    rate = run.rate_factor * spec.optimizer.learning_rate
+    return replace(spec, optimizer=with_learning_rate(spec.optimizer, rate))
 
 
 def with_earlier(spec: RunSpec, earlier: EarlierSpec) -> RunSpec:
@@ -80,7 +89,7 @@ async def training_through(
     return EarlierSpec(
         tokens=before.tokens + tokens,
         length=before.length + _trained_length(run, is_best),
-        peak_rate=before.peak_rate if rate == before.planned_rate else rate,
+        peak_rate=run.rate_factor * (before.peak_rate if rate == before.planned_rate else rate),
         planned_rate=0.0,
         runs=(*before.runs, summary)[-CONTINUED_RUNS_MAX:],
         members=_summed([*before.members, *members]),

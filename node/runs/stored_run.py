@@ -12,6 +12,7 @@ from gossamer.common.limits import Limits
 from gossamer.gossip.disk import Disk
 from gossamer.gossip.merge.history.chain import MergeChain
 from gossamer.gossip.merge.messages import CommittedRecord
+from gossamer.gossip.merge.rules.record import rate_factor
 from gossamer.node.curve.history import CURVE_FILE, Curve
 from gossamer.node.curve.outcome import OUTCOME_FILE, Outcome
 from gossamer.node.history.run_history import RunHistory, read_history
@@ -109,6 +110,11 @@ class StoredRun(PastRun):
         if not fraction and self.tokens_merged:  # The chain retains only recent records.
             fraction = self._merged_fraction * best.tokens / self.tokens_merged
         return min(round(fraction * self.spec.train.steps) or best.point.step, self.step)
+
+    @property
+    def rate_factor(self) -> float:
+        """The share of the spec's learning rate that was in force at the last merge. Each repair has halved it."""
+        return rate_factor(self.chain.current_round.repairs)
 
     @property
     def progress_text(self) -> str:

@@ -62,7 +62,7 @@ class TrainerServer:
         self._stepped_s = self._suspend_at_s = 0.0
         self._open_step_s = 0.0
         """The time spent on a suspended step, which is reported when the step is complete."""
-        self._schedule: tuple[tuple[int, int], float] | None = None
+        self._schedule: tuple[tuple[int, int], float, float] | None = None
 
     def run(self) -> NoReturn:
         endpoint = self._endpoint
@@ -109,7 +109,7 @@ class TrainerServer:
         endpoint = self._endpoint
         steps = endpoint.limit - endpoint.step
         if self._schedule is not None:
-            self.trainer.stage, self.trainer.swarm_gain = self._schedule
+            self.trainer.stage, self.trainer.swarm_gain, self.trainer.rate_factor = self._schedule
         self._suspend_at_s = time.perf_counter() + SUSPEND_S
         try:
             report = self.trainer.run_slice(steps)
@@ -161,7 +161,7 @@ class TrainerServer:
         if job is None:
             exit_now(0)
         if isinstance(command := job.command, protocol.Train):
-            self._schedule = command.stage, command.swarm_gain
+            self._schedule = command.stage, command.swarm_gain, command.rate_factor
             if self.trainer.reader and command.division:
                 command.division.apply_to(self.trainer.reader)
         elif self._needs_training_thread(command):

@@ -62,6 +62,7 @@ class TrainerHandle(abc.ABC):
         """``step`` changes only with a report, so that it is constant while the node plans the next slice."""
         self.stage = (0, spec.train.steps)
         self.swarm_gain = 1.0
+        self.rate_factor = 1.0
         self._compute = compute
         self._folder = folder
         self._lock = threading.RLock()
@@ -263,7 +264,7 @@ class TrainerHandle(abc.ABC):
         with self._lock if self.is_paused else contextlib.nullcontext():
             link = self._link
             self._limit = limit
-            train = Train(limit, self.stage, self.swarm_gain, self.division())
+            train = Train(limit, self.stage, self.swarm_gain, self.division(), self.rate_factor)
             call = None if link is None else link.send(train)
         return NO_STEPS if call is None else self._report(call)
 

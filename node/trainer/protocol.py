@@ -91,6 +91,7 @@ class Train(Message, frozen=True):
     stage: tuple[int, int] = (0, 0)
     swarm_gain: float = 1.0
     division: DataDivision | None = None
+    rate_factor: float = 1.0
 
 
 class Pause(BetweenSteps, frozen=True):

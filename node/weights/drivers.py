@@ -13,6 +13,7 @@ from gossamer.common.formatting import duration
 from gossamer.gossip.membership.members import Member
 from gossamer.gossip.membership.messages import Heartbeat
 from gossamer.gossip.membership.states import is_paused
+from gossamer.gossip.merge.rules.record import rate_factor
 from gossamer.node.node import STOP_TIMEOUT_S
 from gossamer.node.peers.heartbeat_fields import Signals
 from gossamer.node.progress.loss_monitor import NON_FINITE_STEPS, merged_problem
@@ -88,6 +89,8 @@ class BuiltinDriver:
                     await self._trainer.pause()
                     await trio.sleep(CATCH_UP_POLL_S)
                 case Train() if not is_over and self._awaits_weights():
+                    await self._wait_for_weights()
+                case Train() | AwaitFinalMerge() if self._mode.awaits_repair:
                     await self._wait_for_weights()
                 case Train() | AwaitFinalMerge() if not is_over and self._mode.volunteering.must_wait:
                     await self._wait_for_company()
@@ -313,13 +316,15 @@ async def train_slice(mode: WeightsMode, steps: int, steps_max: int) -> int:
     """Take about ``steps`` inner steps, and return the step count that makes the next slice last ``SLICE_S``."""
     if not mode.trainer.is_within_step:
         await mode.pace.before_slice(mode.merger)
-    if mode.has_final_merge() or (mode.pace.pauses_between_steps and mode.node.is_stopping):
+    is_leaving = mode.pace.pauses_between_steps and mode.node.is_stopping
+    if mode.has_final_merge() or mode.awaits_repair or is_leaving:
         return steps
     if mode.pace.pauses_between_steps:
         steps_max = 1
     began_s, is_first = trio.current_time(), not mode.node.steps_per_s
     is_extra = not isinstance(mode.schedule.plan(), Train)
     mode.trainer.swarm_gain = mode.swarm_gain.at(mode.trainer.step)
+    mode.trainer.rate_factor = rate_factor(mode.merger.chain.current_round.repairs)
     taken = await _take_steps(mode, min(steps, steps_max), steps_max)
     if not taken:
         return steps  # The trainer is within a long step, was paused, or has ended.

@@ -27,6 +27,7 @@ from gossamer.gossip.merge.merger import Merger
 from gossamer.gossip.merge.messages import MergeRecord, VotingStatus
 from gossamer.gossip.merge.rounds.watchdog import OVERDUE_S
 from gossamer.gossip.merge.rules.blob_sizes import MergeShape
+from gossamer.gossip.merge.rules.record import repairs_of, rollback_height_of
 from gossamer.node.base.base import files_ref, start_ref
 from gossamer.node.curve.recorder import AdoptedMerge, CurveRecorder
 from gossamer.node.curve.storage import best_of
@@ -62,6 +63,7 @@ from gossamer.node.trainer.program_handle import ProgramHandle
 from gossamer.node.weights.branches.host import NodeBranchHost
 from gossamer.node.weights.checkpointer import Checkpointer
 from gossamer.node.weights.defense.defense import build_defense
+from gossamer.node.weights.defense.spike_response import SpikeResponse
 from gossamer.node.weights.evaluation.early_stopping import EarlyStopping
 from gossamer.node.weights.merging.closing import LEAVING_S_MAX, ClosingMerges
 from gossamer.node.weights.merging.host import NodeMergeHost
@@ -144,6 +146,8 @@ class WeightsMode:
         self.trainer_problem = ""
         """Set while the trainer's process is being restarted."""
         self._merges_settled = 0
+        self._rollback_height = 0
+        """That of the last adopted merge."""
         self._measuring_result = trio.Lock()
         self._is_result_unmeasured = False
         self._overshoot = OvershootWarning(node.spec)
@@ -265,6 +269,14 @@ class WeightsMode:
             pace=self.pace,
             progress=self.node.changed,
             settled=self._merge_settled,
+        )
+        self.spikes = SpikeResponse(
+            node,
+            self.recorder,
+            chain,
+            self.defense.rollbacks,
+            initial_loss=lambda: self.merges.loss_at_start,
+            loss_of=self.branches.loss_of,
         )
 
     def _build_pace(self, shape: MergeShape) -> Pace:
@@ -409,6 +421,7 @@ class WeightsMode:
         await self.branches.restore()
         if self.merger.head_record is not None:
             self.schedule.merge_committed(self.merger.head_record.record.point)
+            self._follow_rollback(self.merger.head_record.record)
         curve = self.recorder.curve
         may_have_paused = bool(curve.points) or self.trainer.is_released
         self._is_result_unmeasured = self.has_final_merge() and may_have_paused and not curve.is_complete
@@ -441,6 +454,7 @@ class WeightsMode:
         nursery.start_soon(self.merges.run)
         nursery.start_soon(self.checkpointer.run)
         nursery.start_soon(self.recorder.run)
+        nursery.start_soon(self.spikes.run)
         nursery.start_soon(self.standby.run)
         nursery.start_soon(self.slow_link.run)
         nursery.start_soon(self.volunteering.run)
@@ -520,6 +534,7 @@ class WeightsMode:
         self.node.changed.notify()
         if (adopted := self.merger.chain.get(self.merge_host.head)) is not None:
             self.defense.merged(adopted.record)
+            self._follow_rollback(adopted.record)
         self._report_daily_costs()
         await self._add_to_curve()
         await self.branches.merged(may_combine=self.merger.combiner.needs_rival_weights)
@@ -527,6 +542,17 @@ class WeightsMode:
             self._tasks.start_soon(self.checkpointer.take_unless_recent)  # Do not delay the next merge.
         else:
             await self.checkpointer.take()
+
+    def _follow_rollback(self, record: MergeRecord) -> None:
+        if rollback_height_of(record) != self._rollback_height:
+            self._rollback_height = rollback_height_of(record)
+            self.node.losses.forget()
+
+    @property
+    def awaits_repair(self) -> bool:
+        """True from the commit of a repair until its adoption, which discards the steps in between."""
+        adopted = self.merge_host.held.record
+        return adopted is not None and repairs_of(adopted) < self.merger.chain.current_round.repairs
 
     def _age_uplink_estimate(self) -> None:
         """Only a merge with other members has measured the uplink again."""
@@ -556,8 +582,15 @@ class WeightsMode:
         if report is None or host.state is None or host.head.hex() != report.record:
             return  # A later merge has already replaced its weights.
         step = min(self.trainer.step, self.node.spec.train.steps)
-        merge = AdoptedMerge(report, host.state, step, self.merges.tokens)
         committed = self.merger.chain.get(host.head)
+        merge = AdoptedMerge(
+            report,
+            host.state,
+            step,
+            self.merges.tokens,
+            training_loss=self.node.losses.loss,
+            rollback_height=self._rollback_height,
+        )
         if committed is not None and self.schedule.is_final(committed.record.point):
             if is_new:
                 await self.early_stopping.on_final_merge(self.merger)

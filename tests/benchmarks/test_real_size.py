@@ -25,6 +25,7 @@ SMALL_CASES = (
     "pause-members2-size135-age1-away60",
     "finish-members2-size135-age1",
     "limit-members3-age1",
+    "spike-members2-age2-partitions128",
     "budget-members3-size70-age1-budget40-hours168-watch20-slowdown16",
 )
 """One case of each script, with few members, values or earlier merges to save time."""

@@ -237,7 +237,10 @@ class Merges:
             roster=[RosterEntry(peer, self.height) for peer in ROSTER],
             absent=[],
             participants_total=0,
-            review=Review(verdicts, [], self.standings, 0, 0),
+            # The digests were recorded with a review that lists no verdicts.
+            review=Review(
+                verdicts=[], signatures=[], standings=self.standings, rollback_height=0, restores=0
+            ),
             dispersion=verdicts[0].dispersion or UNSET,
         )
 

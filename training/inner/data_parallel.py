@@ -43,6 +43,7 @@ class StepOrder(msgspec.Struct, frozen=True, tag=True):
     idle_steps: int
     stage: tuple[int, int]
     swarm_gain: float
+    rate_factor: float
     sequences: list[list[int]] | None
     """The sequences of each batch. None if the step's number determines them."""
     loss_scale: int | None
@@ -126,6 +127,7 @@ class FollowingTrainer(RankTrainer):
             self.idle_steps = order.idle_steps
             self.stage = order.stage
             self.swarm_gain = order.swarm_gain
+            self.rate_factor = order.rate_factor
             if order.loss_scale is None:
                 self.stop_using_fp16()
             else:
@@ -143,7 +145,8 @@ class FollowingTrainer(RankTrainer):
 class LeadingTrainer(RankTrainer):
     """The trainer of rank 0. ``announce`` must pass its argument to ``follow`` on every other rank.
 
-    ``stage`` and ``swarm_gain`` must not change during a slice, and weights change only through the methods below.
+    ``stage``, ``swarm_gain`` and ``rate_factor`` must not change during a slice, and weights change only through the
+    methods below.
     """
 
     announce: Callable[[StepOrder | ReduceOrder], None]
@@ -157,6 +160,7 @@ class LeadingTrainer(RankTrainer):
             idle_steps=self.idle_steps,
             stage=self.stage,
             swarm_gain=self.swarm_gain,
+            rate_factor=self.rate_factor,
             sequences=[reader.take(batch).tolist() for _ in range(batches)] if reader else None,
             loss_scale=self.precision.loss_scale if self.precision.dtype == "fp16" else None,
             changed=self._changed,

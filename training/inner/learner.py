@@ -78,6 +78,9 @@ class Learner(Protocol):
     stage: tuple[int, int]
     """The range of steps that the swarm is in. It clamps the learning-rate schedule of a faster or slower learner."""
 
+    rate_factor: float
+    """Multiplies the learning rate. It falls with each repair of a loss spike, which also resets the momentum."""
+
     swarm_gain: float
     """Raises the learning rate and shortens the momentum; 1 when alone. See ``training.outer.swarm_scaling``."""
 

@@ -39,6 +39,7 @@ MOMENTUM_MIN = 1e-30
 EPSILON = 1e-8
 
 _DECAYED = ("weight", "embedding")
+_MOMENTUM_NAMES = frozenset({"momentum", "adam_mean", "muon_momentum"})
 
 T = TypeVar("T")
 
@@ -79,6 +80,12 @@ def build_optimizer(
     if isinstance(spec, MuonSpec):
         return Muon(spec, layout, live, gradient, head)
     return Sgd(spec, layout, live, gradient)
+
+
+def forget_momentum(optimizer: Optimizer) -> None:
+    """Zero the averages of the gradient. Those of its square stay, because starting them again would need a warm-up."""
+    for name in _MOMENTUM_NAMES.intersection(optimizer.state):
+        optimizer.state[name].zero_()
 
 
 def step_in_parts(optimizer: Optimizer, rate: float, gain: float) -> Iterator[None]:

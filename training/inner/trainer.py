@@ -50,7 +50,7 @@ from gossamer.training.inner.loss import logit_chunks, summed_loss
 from gossamer.training.inner.memory.memory_plan import MemoryPlan, out_of_memory_remedy
 from gossamer.training.inner.objective import MeanLoss, Objective
 from gossamer.training.inner.open_step import OpenStep, OpenUpdate
-from gossamer.training.inner.optimizers import build_optimizer, rate_in_run, step_in_parts
+from gossamer.training.inner.optimizers import build_optimizer, forget_momentum, rate_in_run, step_in_parts
 from gossamer.training.inner.precision import HALF_DTYPES, SCALE_MAX, SCALE_MIN, MixedPrecision
 from gossamer.training.inner.rate_rules import (
     UNSCALED,
@@ -121,6 +121,7 @@ class Trainer:
         self.step = 0
         self.stage = (0, spec.train.steps)
         self.swarm_gain = 1.0
+        self.rate_factor = self._last_rate_factor = 1.0
         self.should_yield: Callable[[], bool] = lambda: False
         """Polled between steps. If it returns True, ``run_slice`` returns early."""
         self.should_suspend: Callable[[], bool] = lambda: False
@@ -294,10 +295,20 @@ class Trainer:
         return self._continue_update(step, step.update)
 
     def _begin_step(self) -> OpenStep:
+        self._follow_repair()
         reading, batches = self.reading(), self._next_batches()
         counts = torch.stack([(targets != IGNORE_INDEX).sum() for _, targets in batches])
-        rate = rate_in_run(self.spec.optimizer, self.spec.train.steps, self.step, self.stage)
+        rate = self.rate_factor * rate_in_run(
+            self.spec.optimizer, self.spec.train.steps, self.step, self.stage
+        )
         return OpenStep(batches, counts, reading, scaled_rate(rate, self.swarm_gain), self.swarm_gain)
+
+    def _follow_repair(self) -> None:
+        """The momentum from a loss spike would drive the restored weights straight into the next one."""
+        if self.rate_factor < self._last_rate_factor:
+            self._before_update()
+            forget_momentum(self._optimizer)
+        self._last_rate_factor = self.rate_factor
 
     def _next_batches(self) -> list[Batch]:
         batch, batches = self._steps

@@ -90,6 +90,8 @@ class RecipeRules:
     """The planner gives a run a traffic budget."""
     records_earlier_runs: bool = True
     """The spec of a continued run describes the training behind its initial weights."""
+    has_repairs: bool = True
+    """Members roll a loss spike back and lower the rate by themselves. Their votes name merges by a digest."""
     fits_merges_to_length: bool = True
     """A run may have any number of merge points, and their default interval grows with its length."""
     finishes_on_request: bool = True
@@ -112,7 +114,7 @@ class RecipeRules:
 
 
 _SIXTH = RecipeRules()
-_FIFTH = replace(_SIXTH, has_traffic_budgets=False, records_earlier_runs=False, reader=4)
+_FIFTH = replace(_SIXTH, has_traffic_budgets=False, records_earlier_runs=False, has_repairs=False, reader=4)
 _FOURTH = replace(
     _FIFTH,
     draws_portably=False,

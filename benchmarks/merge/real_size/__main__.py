@@ -41,6 +41,8 @@ DEFAULT_CASES = (
     "pause-age2-away200",
     "finish-age2",
     "limit-members3-age1",
+    "spike-age2-partitions128",
+    "spike-age2-public",
     "slow-members3",
     "relayed-members2",
     "join-up5",

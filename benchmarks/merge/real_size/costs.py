@@ -9,12 +9,11 @@ from torch import Tensor
 from benchmarks.merge.real_size.swarm import Swarm, node_of
 from gossamer.common.buffers import Data
 from gossamer.netsim.checkers.base import Hook
-from gossamer.netsim.world.patching import replace_function
+from gossamer.netsim.world.patching import replace_function, replace_method
 from gossamer.netsim.world.trainer import trainer_of
 from gossamer.netsim.world.world import current_machine_name
 from gossamer.node.estimates.write_sizes import written_every
 from gossamer.node.trainer.protocol import Command, OnRange, Peek, Write
-from gossamer.node.weights.defense import rollback
 from gossamer.training.outer import model_hash
 from gossamer.training.outer.averaging import weights_hash
 
@@ -27,9 +26,9 @@ async def costs(swarm: Swarm) -> None:
     merges = written_every(mode.shape)
     first = await mode.merges.wait_reported(mode.merger.head_height + 1)
     meter = _Meter(swarm)
+    replace_method(mode.defense.merged, lambda *_: None)
     with (
         replace_function(weights_hash, meter.hash_weights, model_hash),
-        replace_function(rollback.is_kept_height, lambda height, size: False, rollback),
         swarm.bypassing_links(),
     ):
         await mode.merges.wait_reported(first.height + merges)

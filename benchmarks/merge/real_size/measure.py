@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 import random
+from collections.abc import Callable
 from dataclasses import dataclass
 
 import structlog
@@ -18,11 +19,13 @@ from gossamer.netsim.world.determinism import SimClock
 from gossamer.netsim.world.network import LinkModel, open_sim_network
 from gossamer.netsim.world.patching import replace_function
 from gossamer.node.weights.defense import rollback
-from gossamer.node.weights.defense.rollback import is_kept_height
+from gossamer.node.weights.defense.kept_merges import is_interim_height, is_kept_height
 
 LINK = LinkModel(latency_s=0.03)
 EARLIER_MERGES = 224
 """Rollback states are kept as if this many merges had come before. A young run keeps more, which helps a joiner."""
+EARLIER_MERGES_OF_SPIKE = 254
+"""The second rotation is then kept."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -35,9 +38,11 @@ class Outcome:
 
 def measure(case: Case, *, seed: int = 0, verbose: bool = False) -> Outcome:
     log_config = structlog.get_config()
+    earlier = EARLIER_MERGES_OF_SPIKE if case.script == "spike" else EARLIER_MERGES
     try:
         with (
-            replace_function(is_kept_height, _is_kept_mid_run, rollback),
+            replace_function(is_kept_height, _after(earlier, is_kept_height), rollback),
+            replace_function(is_interim_height, _after(earlier, is_interim_height), rollback),
             torch.inference_mode(),
             simulating(seed),
         ):
@@ -46,8 +51,8 @@ def measure(case: Case, *, seed: int = 0, verbose: bool = False) -> Outcome:
         structlog.configure(**log_config)
 
 
-def _is_kept_mid_run(height: int, size: int) -> bool:
-    return is_kept_height(EARLIER_MERGES + height, size)
+def _after(earlier: int, is_due: Callable[[int, int], bool]) -> Callable[[int, int], bool]:
+    return lambda height, size: is_due(earlier + height, size)
 
 
 async def _run(case: Case, seed: int, verbose: bool) -> Outcome:

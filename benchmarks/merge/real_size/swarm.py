@@ -27,6 +27,7 @@ from gossamer.netsim.learners.quadratic import (
     quadratic_layout,
     quadratic_marks,
 )
+from gossamer.netsim.learners.unstable import UnstableQuadratic
 from gossamer.netsim.world.disk import SimDisk
 from gossamer.netsim.world.gathering import know_each_other, starting_together
 from gossamer.netsim.world.network import SimNetwork
@@ -94,8 +95,9 @@ class Swarm:
         spec = self.world.spec
         problem = replace(PROBLEM, dimension=self.case.stand_in_values, optimizer_bytes=MUON_BYTES)
         run, part = run_id(spec), (machine.number + 1, self.case.members)
+        kind = UnstableQuadratic if self.case.script == "spike" else PooledQuadratic
         learner = (
-            PooledQuadratic(spec, problem, run=run, peer=machine.peer, part=None)
+            kind(spec, problem, run=run, peer=machine.peer, part=None)
             if self.marks is None
             else MarkingQuadratic(
                 spec, replace(problem, heterogeneity=0.0), self.marks, run=run, peer=machine.peer, part=part

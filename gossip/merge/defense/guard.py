@@ -183,8 +183,10 @@ class RobustGuard(Guard):
         if (decided := self._compliance.pending_rollback) and self.holds(decided):
             holders = round_.members.intersection(self._swarm.alive())
             results = tuple(self.kept_results(decided.height))
-            return Restore(decided.height, results, tuple(sorted(holders)), decided.point)
-        rollback = self.votes.decided_rollback()
+            return Restore(
+                decided.height, results, tuple(sorted(holders)), decided.point, decided.repairs or 0
+            )
+        rollback = self.votes.decided_rollback(self.kept_results)
         if rollback is None and self._rejects_merge_after == round_.parent:
             return Restore(round_.height - 1, round_.results, ())
         return rollback
@@ -194,9 +196,8 @@ class RobustGuard(Guard):
         self, round_: MergeRound, request: MergeAccept, *, lists_present: bool
     ) -> AsyncIterator[None]:
         record, proposer = request.record, PeerId(request.ballot.proposer)
-        wanted, restores = self.wanted_restore(round_), restored_height(record)
-        is_wanted = wanted is not None and (wanted.height, list(wanted.results)) == (restores, record.results)
-        is_wanted |= self._compliance.is_rollback(record)
+        restores = restored_height(record)
+        is_wanted = self._is_wanted_restore(round_, record)
         if proposer == self._swarm.local and record.ballot != request.ballot:
             # These members have told this node that they accepted the record, which is as good as proposing it.
             self._note_proposers(record, map(PeerId, request.holders))
@@ -220,6 +221,11 @@ class RobustGuard(Guard):
             if not round_.is_genesis:
                 self._rejects_merge_after = round_.parent
             self._object(record, proposer, "it worsens this member's held-out loss")
+
+    def _is_wanted_restore(self, round_: MergeRound, record: MergeRecord) -> bool:
+        if self._compliance.is_rollback(record) or self.votes.has_decided(record):
+            return True
+        return restored_height(record) == round_.height - 1 and self._rejects_merge_after == round_.parent
 
     def _object(self, record: MergeRecord, proposer: PeerId, why: str) -> None:
         """Raise CallRefused, unless a majority has proposed the same results with the same electorate."""

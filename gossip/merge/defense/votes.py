@@ -7,13 +7,18 @@ In a run with stewards, they alone decide by choice, and votes count only for bl
 from __future__ import annotations
 
 from collections import Counter, defaultdict
+from collections.abc import Callable, Collection, Sequence
+from typing import NamedTuple
 
 from blake3 import blake3
 from msgspec import UNSET, UnsetType
 
-from gossamer.gossip.membership.messages import RollbackVote, Votes
+from gossamer.gossip.membership.messages import DigestVote, NamedMerge, RollbackVote, Votes
 from gossamer.gossip.merge.context import MergeContext
-from gossamer.gossip.merge.rules.record import Restore, quorum
+from gossamer.gossip.merge.messages import MergeRecord
+from gossamer.gossip.merge.rules.record import Restore, quorum, repairs_of, restored_height
+from gossamer.gossip.merge.rules.stewards import results_digest
+from gossamer.gossip.messages import REPAIRS_MAX, BlobRef
 from gossamer.p2p.transport import PeerId
 
 EXPELLED = "blocked by a majority of the members"
@@ -22,6 +27,25 @@ EXPELLED_BY_STEWARD = "blocked by a steward of the run"
 
 def _digest(peer: str) -> bytes:
     return blake3(peer.encode()).digest(16)
+
+
+def named(merge: RollbackVote) -> NamedMerge:
+    return NamedMerge(height=merge.height, results=results_digest(merge.results))
+
+
+class Target(NamedTuple):
+    """A merge to return to."""
+
+    height: int
+    digest: bytes
+    is_repair: bool
+    results: tuple[BlobRef, ...] = ()
+    """Empty if the votes have only their digest."""
+
+
+class Tally(NamedTuple):
+    target: Target
+    supporters: tuple[PeerId, ...]
 
 
 class VoteCount:
@@ -33,10 +57,18 @@ class VoteCount:
         self._others: dict[PeerId, Votes] = {}
         self._blockers: Counter[bytes] = Counter()
         self.own_rollback: RollbackVote | None = None
+        self.own_repair: DigestVote | UnsetType = UNSET
+        self.abstaining: Callable[[], Collection[PeerId]] = tuple
+        """Returns the members that measure no losses, and so have no say in a repair."""
 
     def own(self) -> Votes | UnsetType:
         blocked = sorted(map(_digest, self._swarm.reputation.block_list))
-        return Votes(blocked=blocked, rollback=self.own_rollback) if blocked or self.own_rollback else UNSET
+        rollback: RollbackVote | DigestVote | None = self.own_rollback
+        if self.own_rollback and self._shape.rules.has_repairs:
+            rollback = DigestVote(merges=(named(self.own_rollback),), after=self.own_rollback.after)
+        if not (blocked or rollback or self.own_repair):
+            return UNSET
+        return Votes(blocked=blocked, rollback=rollback, repair=self.own_repair)
 
     def on_heartbeat(self, author: PeerId, votes: Votes | UnsetType) -> None:
         has_changed = self._others.pop(author, UNSET) != votes
@@ -90,23 +122,66 @@ class VoteCount:
         is_confirmed = any(each and _digest(peer) in each.blocked for each in votes)
         return is_confirmed or peer in self._swarm.reputation.block_list
 
-    def rollbacks(self) -> list[Restore]:
-        """Return the merges that members vote to return to, each with its supporters as the holders."""
+    def rollbacks(self) -> list[Tally]:
+        """Return the merges that members vote to return to: their operators' choices first, and then the newest."""
         if self._stewardship.has_stewards:
             return []
-        round_ = self._chain.current_round
-        supporters: defaultdict[RollbackVote, list[PeerId]] = defaultdict(list)
+        round_, abstaining = self._chain.current_round, self.abstaining()
+        supporters: defaultdict[Target, list[PeerId]] = defaultdict(list)
         for peer, votes in sorted(self._cast().items()):
-            if (vote := votes.rollback) is not None and vote.after == round_.rollback_height:
-                supporters[vote].append(peer)
+            targets = self._targets_of(votes.rollback, is_repair=False)
+            if votes.repair and peer not in abstaining and self._may_repair():
+                targets |= self._targets_of(votes.repair, is_repair=True)
+            for target in targets:
+                supporters[target].append(peer)
+        tallies = [
+            Tally(target, tuple(peers))
+            for target, peers in supporters.items()
+            # A record that restores its parent only skips a merge, which is no repair.
+            if target.height < round_.height - target.is_repair
+        ]
+        return sorted(
+            tallies, key=lambda each: (each.target.is_repair, -each.target.height, each.target.digest)
+        )
+
+    def _may_repair(self) -> bool:
+        round_ = self._chain.current_round
+        return round_.repairs < REPAIRS_MAX and not self._shape.rules.is_last_point(round_.point)
+
+    def _targets_of(self, vote: RollbackVote | DigestVote | None, *, is_repair: bool) -> set[Target]:
+        if vote is None or vote.after != self._chain.current_round.rollback_height:
+            return set()
+        if isinstance(vote, DigestVote):
+            return {Target(merge.height, merge.results, is_repair) for merge in vote.merges}
+        if not self._shape.are_results(vote.results):
+            return set()
+        return {Target(vote.height, results_digest(vote.results), is_repair, vote.results)}
+
+    def rollback_quorum(self, *, is_repair: bool = False) -> int:
+        abstaining = self.abstaining() if is_repair else ()
+        is_expelled = self._swarm.reputation.is_expelled
+        return quorum([peer for peer in self.voters() if not is_expelled(peer) and peer not in abstaining])
+
+    def _decided(self) -> list[Tally]:
         return [
-            Restore(vote.height, vote.results, tuple(peers))
-            for vote, peers in supporters.items()
-            if vote.height < round_.height and self._shape.are_results(vote.results)
+            tally
+            for tally in self.rollbacks()
+            if len(tally.supporters) >= self.rollback_quorum(is_repair=tally.target.is_repair)
         ]
 
-    def rollback_quorum(self) -> int:
-        return quorum([peer for peer in self.voters() if not self._swarm.reputation.is_expelled(peer)])
+    def decided_rollback(self, kept_results: Callable[[int], Sequence[BlobRef]]) -> Restore | None:
+        """Return the first merge that a majority votes for and whose results this node can name."""
+        for target, supporters in self._decided():
+            results = target.results or tuple(kept_results(target.height))
+            if results_digest(results) == target.digest and results:
+                repairs = self._chain.current_round.repairs + 1 if target.is_repair else 0
+                return Restore(target.height, results, supporters, repairs=repairs)
+        return None
 
-    def decided_rollback(self) -> Restore | None:
-        return next((each for each in self.rollbacks() if len(each.holders) >= self.rollback_quorum()), None)
+    def has_decided(self, record: MergeRecord) -> bool:
+        """Return whether a majority votes for the rollback that a valid record of the current round carries out."""
+        if not (height := restored_height(record)):
+            return False
+        is_repair = repairs_of(record) > self._chain.current_round.repairs
+        carried = height, results_digest(record.results), is_repair
+        return any((each.height, each.digest, each.is_repair) == carried for each, _ in self._decided())

@@ -347,6 +347,7 @@ class Proposal:
             record.roster,
             restores=self._restore.height,
             by_steward=self._restore.point is not None,
+            repairs=self._restore.repairs,
             rotation=self._shape.rules.agreed_rotation,
         )
         point = self._point if self._restore.point is None else min(self._restore.point, self._point)

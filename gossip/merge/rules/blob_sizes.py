@@ -53,6 +53,8 @@ class MergeRules:
     """True if a rival branch may be forged, so that its weight is capped and its counts are checked."""
     adapts_momentum: bool = False
     """True if owners report the dispersion of their inputs."""
+    has_repairs: bool = False
+    """True if a rollback may lower the learning rate, and votes name a merge by the digest of its results."""
     stewards: tuple[str, ...] = ()
     """The stewards that the spec names. Without any, the members vote."""
     weighting: Weighting = field(default_factory=Weighting)

@@ -76,6 +76,9 @@ def combining_record(
     last_height = {} if round_.voters(absent) else dict.fromkeys(founders, round_.height - 1)
     last_height |= {entry.peer: entry.last_height for entry in round_.roster}
     roster = [RosterEntry(peer=peer, last_height=height) for peer, height in sorted(last_height.items())]
+    # Any stranger could claim repairs for a branch, and so lower the run's rate.
+    repairs = 0 if rules.distrusts_branches or rules.stewards else branch.repairs or 0
+    review = next_review(round_, (), roster, repairs=repairs, rotation=rules.agreed_rotation)
     record = MergeRecord(
         run=round_.run,
         parent=round_.parent,
@@ -89,7 +92,7 @@ def combining_record(
         roster=roster,
         absent=list(absent),
         participants_total=max(round_.participants_total, branch.participants_total) + 1,
-        review=next_review(round_, (), roster, rotation=rules.agreed_rotation) if rules.robust else UNSET,
+        review=review if rules.robust else UNSET,
         work=work.combined(round_.work, branch.work, kept),
         combines=combined.combination,
     )
@@ -169,6 +172,7 @@ def check_branch_head(branch: BranchHead, shape: MergeShape) -> None:
     """Raise RecordRefused unless ``branch`` could be combined."""
     require(shape.rules.combines_branches, "malformed", "a combination in a run that has none")
     require(shape.are_results(branch.results), "shape", "a branch that does not fit the model's shape")
+    require(shape.rules.has_repairs or not branch.repairs, "malformed", "a repair in a run that has none")
     check_ascending([entry.peer for entry in branch.work], "the members of a branch")
     is_plausible = max(branch.height, branch.point, branch.participants_total) < COMBINED_COUNT_MAX
     require(is_plausible, "malformed", "a branch of an impossible length")

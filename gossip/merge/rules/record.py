@@ -59,6 +59,8 @@ ROSTER_ROUNDS = 3
 """A member leaves the roster when its last contribution is more than this many rounds old."""
 FIXED_OWNERS_MAX = 8
 """With more contributors than a model has partitions, ownership has to rotate to spread the traffic."""
+REPAIR_RATE_FACTOR = 0.5
+"""Each repair of a loss spike multiplies the learning rate by this factor."""
 CONTRIBUTION_PURPOSE = "gossamer/contribution/1"
 SUMS_PURPOSE = "gossamer/sums/1"
 ACKNOWLEDGEMENT_PURPOSE = "gossamer/merge-acknowledgement/1"
@@ -106,6 +108,7 @@ class MergeRound:
     work: tuple[MemberWork, ...] = ()
     left_out: tuple[str, ...] = ()
     decisions: tuple[Decision, ...] = ()
+    repairs: int = 0
 
     @classmethod
     def genesis(cls, run: bytes) -> MergeRound:
@@ -123,10 +126,11 @@ class MergeRound:
             tuple(record.results),
             tuple(record.review.standings) if record.review else (),
             record.dispersion,
-            record.review.rollback_height if record.review else 0,
+            rollback_height_of(record),
             tuple(record.work or ()),
             tuple(record.left_out or ()),
             record.decisions or (),
+            repairs_of(record),
         )
 
     @cached_property
@@ -139,6 +143,7 @@ class MergeRound:
             participants_total=self.participants_total,
             results=list(self.results),
             work=list(self.work),
+            repairs=self.repairs or UNSET,
         )
 
     @property
@@ -167,6 +172,8 @@ class Restore:
     holders: tuple[PeerId, ...]
     point: int | None = None
     """The merge point to return to, if this is a steward's rollback."""
+    repairs: int = 0
+    """If this repairs a loss spike, the number of repairs including it."""
 
 
 def electorate(record: MergeRecord, round_: MergeRound) -> frozenset[PeerId]:
@@ -178,6 +185,19 @@ def electorate(record: MergeRecord, round_: MergeRound) -> frozenset[PeerId]:
 def restored_height(record: MergeRecord) -> int:
     """Return the height of the merge whose results ``record`` repeats, or 0 if it averages its contributions."""
     return record.review.restores if record.review else 0
+
+
+def rollback_height_of(record: MergeRecord | None) -> int:
+    return record.review.rollback_height if record and record.review else 0
+
+
+def repairs_of(record: MergeRecord | None) -> int:
+    return (record.review.repairs or 0) if record and record.review else 0
+
+
+def rate_factor(repairs: int) -> float:
+    """Return the share of the spec's learning rate that is in force after this many ``repairs``."""
+    return REPAIR_RATE_FACTOR**repairs
 
 
 def has_sums(record: MergeRecord) -> bool:
@@ -281,6 +301,7 @@ def next_review(
     signatures: Sequence[SumsSignature] = (),
     restores: int = 0,
     by_steward: bool = False,
+    repairs: int = 0,
     rotation: int = 1,
 ) -> Review:
     """Return the review of a record. Restoring the parent only rejects this merge, unless a steward has decided it."""
@@ -294,6 +315,7 @@ def next_review(
         ),
         rollback_height=round_.height if is_rollback else round_.rollback_height,
         restores=restores,
+        repairs=max(round_.repairs, repairs) or UNSET,
     )
 
 

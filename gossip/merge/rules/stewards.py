@@ -12,7 +12,14 @@ from blake3 import blake3
 
 from gossamer.gossip.merge.messages import MergeRecord
 from gossamer.gossip.merge.rules.blob_sizes import MergeRules
-from gossamer.gossip.merge.rules.record import MergeRound, RecordRefused, electorate, require, restored_height
+from gossamer.gossip.merge.rules.record import (
+    MergeRound,
+    RecordRefused,
+    electorate,
+    repairs_of,
+    require,
+    restored_height,
+)
 from gossamer.gossip.messages import BlobRef
 from gossamer.gossip.stewards.decisions import Decisions, ForgedDecision
 from gossamer.gossip.stewards.messages import RollBack
@@ -69,6 +76,7 @@ def check_decisions(record: MergeRecord, round_: MergeRound, rules: MergeRules, 
     if rollback := new_rollback(parent, decisions):
         expected = rollback.height, rollback.results, min(rollback.point, round_.point)
         is_carried_out = (restores, results_digest(record.results), record.point) == expected
+        is_carried_out &= repairs_of(record) == max(round_.repairs, rollback.repairs or 0)
         require(is_carried_out, "malformed", "a record that does not carry out its rollback")
     else:
         require(restores in (0, round_.height - 1), "malformed", "a rollback that no steward has decided")

@@ -29,6 +29,7 @@ from gossamer.gossip.merge.rules.record import (
     participants_after,
     quorum,
     record_hash,
+    repairs_of,
     require,
     restored_height,
     signed_sums,
@@ -94,12 +95,16 @@ def _check_review(
         is_parent = review.restores == round_.height - 1
         fits = tuple(record.results) == round_.results if is_parent else review.restores < round_.height
         require(fits, "malformed", "a record that restores no earlier merge")
+        # A steward's decision names the count. Otherwise a rollback is at most one repair, and a skipped merge is none.
+        is_counted = by_steward or repairs_of(record) <= round_.repairs + (not is_parent)
+        require(is_counted, "malformed", "a record that miscounts its repairs")
         expected = next_review(
             round_,
             record.contributors,
             record.roster,
             restores=review.restores,
             by_steward=by_steward,
+            repairs=repairs_of(record),
             rotation=shape.rules.agreed_rotation,
         )
     else:
@@ -180,6 +185,7 @@ def _check_results(record: MergeRecord, shape: MergeShape) -> None:
     has_parts = bool(record.review) == rules.robust and bool(record.work) == rules.combines_branches
     has_parts &= rules.combines_branches or not record.combines
     has_parts &= not record.dispersion or (rules.adapts_momentum and bool(record.updates))
+    has_parts &= rules.has_repairs or not repairs_of(record)
     require(has_parts, "malformed", "a record under the rules of another run")
     has_one_source = bool(record.contributors) != bool(record.combines)
     require(has_one_source, "malformed", "a record needs either contributors or a branch to combine")

@@ -76,6 +76,7 @@ class NodeBranchHost:
         self._disk = node.runtime.disk
         self._means = BranchMeans(trainer, host, node.store, recorder)
         self.obtain, self.average = self._means.obtain, self._means.average
+        self.loss_of = self._means.loss_of
         self._among_strangers = VerdictsAmongStrangers()
         self.saved = KeptBranches()
         self._lineage = Lineage()

@@ -102,6 +102,14 @@ class BranchMeans:
         )
         return choose(losses)
 
+    async def loss_of(self, results: Sequence[BlobRef]) -> float:
+        """Return the held-out loss of any merge whose results are stored. Raises GossamerError or OSError."""
+        values = pooled_empty(self._trainer.layout.total)
+        for partition, ref in enumerate(results):
+            weights = await self._read(partition, ref)
+            await self._trainer.in_background(partial(self._partitions.cut(values, partition).copy_, weights))
+        return await self._recorder.loss_of(values)
+
     async def release(self, *, keep: int = 0) -> None:
         while len(self._pin_owners) > keep:
             with contextlib.suppress(OSError):

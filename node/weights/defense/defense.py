@@ -20,6 +20,7 @@ from gossamer.node.peers.stewards import report_changes
 from gossamer.node.status import MemberStanding, NodeStatus, cannot_roll_back
 from gossamer.node.weights.defense.rollback import Rollbacks
 from gossamer.node.weights.merging.backstop import Backstop
+from gossamer.node.weights.pacing.pauses import paused_members
 from gossamer.p2p.transport import PeerId
 
 REJECTED_WARNING = 5
@@ -28,6 +29,8 @@ REJECTED_WARNING = 5
 
 class Defense:
     """The hooks of the node's defenses. A plain run has no votes, standings or rollbacks."""
+
+    rollbacks: Rollbacks | None = None
 
     async def restore(self) -> None: ...
     def start(self, nursery: trio.Nursery) -> None: ...
@@ -56,6 +59,8 @@ def build_defense(node: Node[Mode], merger: Merger, backstop: Backstop) -> Defen
 
 
 class RobustDefense(Defense):
+    rollbacks: Rollbacks
+
     def __init__(self, node: Node[Mode], merger: Merger, guard: RobustGuard, backstop: Backstop) -> None:
         self._backstop = backstop
         self._node = node
@@ -63,6 +68,7 @@ class RobustDefense(Defense):
         self._merger = merger
         self.votes = guard.votes
         self.rollbacks = Rollbacks(node, merger, guard.votes)
+        self.votes.abstaining = partial(paused_members, node)
         guard.kept_results = self.rollbacks.results_at
         node.contact.stewardship.on_change = self._follow_stewards
         self._own: Standing | None = None

@@ -22,10 +22,17 @@ from gossamer.gossip.blobs.fetcher import BlobFetcher
 from gossamer.gossip.blobs.store import BlobStore
 from gossamer.gossip.membership.swarm import Swarm
 from gossamer.gossip.merge.messages import CommittedRecord, MergeRecord
-from gossamer.gossip.merge.rules.record import genesis_hash, restored_height
+from gossamer.gossip.merge.rules.record import (
+    genesis_hash,
+    rate_factor,
+    repairs_of,
+    restored_height,
+    rollback_height_of,
+)
 from gossamer.gossip.merge.timeouts import BYTES_PER_S_MIN
 from gossamer.gossip.notifier import ChangeNotifier
 from gossamer.node.state.account import Account
+from gossamer.node.trainer.builtin_handle import BuiltinHandle
 from gossamer.node.trainer.evaluator import Evaluator
 from gossamer.node.trainer.handle import TrainerHandle
 from gossamer.node.weights.merging.adoption import Base, FindRecord
@@ -190,6 +197,10 @@ class NodeMergeHost:
         if restored_height(committed.record):
             pending = None
             log.warning("returned to an earlier merge", height=restored_height(committed.record))
+        before = self.held.record
+        is_repair = repairs_of(committed.record) > repairs_of(before)
+        if is_repair and isinstance(self._trainer, BuiltinHandle):
+            await self._trainer.pause()  # One step with the old rate and momentum could restart the spike.
         if pending is None or contributed:
             self.progress.not_left_out(committed.record.moved, contributed=contributed)
         else:
@@ -206,6 +217,12 @@ class NodeMergeHost:
         if self.progress.is_set_aside_spent:
             await self.contributions.drop_set_aside()
         self.values.settle(committed.record)
+        if rollback_height_of(committed.record) != rollback_height_of(before):
+            self.values.forget_residuals()
+        if is_repair:
+            factor = rate_factor(repairs_of(committed.record))
+            note = f"the run has repaired a loss spike, and goes on at {factor:g} times its learning rate"
+            log.info("lowered the learning rate", factor=factor, brief=[("note", note)])
         self.backstop.adopted(committed.record)
         await self.contributions.release_inputs(committed.record)
         await self._results.decided(committed.record.height, record_hash)

@@ -569,6 +569,10 @@ class MergeValues:
         self._applied.clear()
         self._applied_to = None
 
+    def forget_residuals(self) -> None:
+        """After a rollback, they would bring back a part of the updates that it has undone."""
+        self._residuals = Residuals(self.partitions.sizes, self.size)
+
     async def compute_residuals(self) -> None:
         """Compute the error-feedback residuals after a merge, so that the next merge need not."""
         await self._trainer.in_background(self._residuals.update, cost_s=0.0)

@@ -9,6 +9,7 @@ import pytest
 from msgspec.structs import replace
 
 from gossamer.node.curve.history import POINTS_MAX, BestMerge, Curve, Measurement
+from gossamer.node.curve.warning import rise_warning
 from gossamer.node.history.run_history import RunHistory
 from gossamer.node.history.training_record import training_record
 from gossamer.node.status import CurvePoint
@@ -16,6 +17,10 @@ from gossamer.node.status import CurvePoint
 
 def measurement(height, blocks):
     return Measurement(CurvePoint(step=10 * height, height=height, loss=statistics.fmean(blocks)), blocks)
+
+
+def warning(curve):
+    return rise_warning(curve, initial=None)
 
 
 def curves(losses, *, noise=0.0, seed=0):
@@ -31,7 +36,7 @@ def curves(losses, *, noise=0.0, seed=0):
 @pytest.mark.parametrize("noise", [0.01, 0.1])
 def test_noisy_learning_curve_raises_no_alarm(seed, noise):
     losses = [2.0 + 2.0 / math.sqrt(height) for height in range(1, 60)]
-    assert not any(curve.problem() for curve in curves(losses, noise=noise, seed=seed))
+    assert not any(warning(curve) for curve in curves(losses, noise=noise, seed=seed))
 
 
 @pytest.mark.parametrize(
@@ -56,7 +61,7 @@ def test_rise_in_one_part_of_the_sample_is_noise():
 def test_lasting_rise_is_reported_from_its_third_point():
     history = list(curves([3.0, 1.7, 2.0, 2.6, 3.3, 4.4]))
     assert [curve.is_rising for curve in history] == [False] * 4 + [True] * 2
-    assert "from 1.7000 at step 20 to 4.4000 at step 60" in history[-1].problem()
+    assert "from 1.7000 at step 20 to 4.4000 at step 60" in warning(history[-1])
 
 
 def test_worse_final_merge_is_reported_at_once():

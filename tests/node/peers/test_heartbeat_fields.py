@@ -10,7 +10,7 @@ from msgspec import UNSET
 from gossamer.common.cbor import encode
 from gossamer.common.limits import DEFAULT_LIMITS
 from gossamer.gossip.membership.envelopes import OfferResult
-from gossamer.gossip.membership.messages import DataClaim, MergePace
+from gossamer.gossip.membership.messages import DataClaim, DigestVote, MergePace, NamedMerge, Votes
 from gossamer.gossip.membership.register_table import RegisterTable
 from gossamer.node.peers.heartbeat_fields import Signals, is_allowed_in
 from gossamer.training.spec.run_spec import parse_run_spec
@@ -40,6 +40,14 @@ def test_an_optional_field_is_accepted_only_with_its_key(field, key):
             table(signer=IDENTITIES[1], is_allowed=partial(is_allowed_in, spec)).offer(packed, 0.0)
             is expected
         )
+
+
+@pytest.mark.parametrize("recipe", [5, 6])
+def test_votes_with_a_digest_need_recipe_6(recipe):
+    spec = parse_run_spec(f'name = "run"\nrecipe = {recipe}')
+    vote = DigestVote(merges=(NamedMerge(height=1, results=bytes(32)),), after=0)
+    for votes in (Votes(blocked=[], rollback=vote), Votes(blocked=[], rollback=None, repair=vote)):
+        assert is_allowed_in(spec, heartbeat(votes=votes)) == (recipe == 6)
 
 
 @pytest.mark.parametrize(

@@ -120,7 +120,7 @@ def test_continued_run_gets_a_context_for_its_new_data(run, monkeypatch):
     write([900] * 20)
     model = step_time.LocalModel(Pretrained.read(Path("base")), Path("base"))
     monkeypatch.setattr(continued_run, "find_local_model", lambda *_: model)
-    past = SimpleNamespace(spec=load_run_spec(Path("run.toml")), id=bytes(32))
+    past = SimpleNamespace(spec=load_run_spec(Path("run.toml")), id=bytes(32), rate_factor=1.0)
     request = RunRequest(data=Path("data"), usage=DataOptions(held_out=0.0))
     plan = continued_run.plan_continued_run(
         CommandContext().home, past, NO_TRAINING, request, NodeConfig(), print

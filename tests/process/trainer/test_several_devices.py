@@ -81,7 +81,7 @@ def train_with_commands(trainer):
     trainer.add_change(noise[100:200], start=100)
     trainer.add_change(noise[300:], start=300)
     train()
-    trainer.stage, trainer.swarm_gain = (60, 80), 2.0
+    trainer.stage, trainer.swarm_gain, trainer.rate_factor = (60, 80), 2.0, 0.5
     trainer.skip_steps(5)
     train()
     trainer.write(history[0][1] - noise)

@@ -54,6 +54,19 @@ def test_a_trainer_is_a_learner(trainer: Trainer) -> None:
     assert {name for name in vars(Learner) if not name.startswith("_")} <= set(dir(learner))
 
 
+def test_a_repair_lowers_the_rate_and_resets_the_momentum(spec: RunSpec, make_trainer: MakeTrainer) -> None:
+    repaired, other = make_trainer(spec), make_trainer(spec)
+    repaired.run_slice(5)
+    other.run_slice(5)
+    repaired.rate_factor = 0.5
+    momentum = "momentum" if isinstance(spec.model, MlpSpec) else "adam_mean"
+    other._optimizer.state[momentum].zero_()
+    for trainer in (repaired, other):
+        trainer.run_slice(1)
+    assert repaired.last_update.learning_rate == other.last_update.learning_rate / 2
+    assert torch.equal(repaired._optimizer.state[momentum], other._optimizer.state[momentum])
+
+
 def loss_on(trainer: Trainer, step: int) -> float:
     """Return the loss of the live weights on the batch of ``step``."""
     inputs, targets = trainer.task.batch(step)

@@ -4,9 +4,14 @@ from pathlib import Path
 
 import pytest
 import trio
+from msgspec.structs import replace
 from structlog.testing import capture_logs
 
 from gossamer.cli.exit_codes import ExitCode
+from gossamer.common.limits import DEFAULT_LIMITS
+from gossamer.gossip.merge.history.chain import MergeChain
+from gossamer.gossip.merge.messages import Review
+from gossamer.gossip.merge.rules.record import MergeRound
 from gossamer.node.home.config import NodeConfig
 from gossamer.node.home.disk import LocalDisk
 from gossamer.node.planning.step_time import StepTime
@@ -18,6 +23,7 @@ from gossamer.training.inner.trainer import Trainer
 from gossamer.training.spec.recipe_rules import LATEST
 from gossamer.training.spec.run_spec import canonical_bytes, load_run_spec, parse_run_spec, run_id
 from tests.cli.commands.stored_runs import store_run
+from tests.gossip.merge.rules.records import PEERS, committed, record_on
 
 SPEC = parse_run_spec(f"""
 name = "notes"
@@ -73,6 +79,19 @@ def test_a_run_that_is_continued_twice_reads_nothing_twice(gossamer, train):
     afresh, said = continued(gossamer, "more.toml")
     assert len(afresh.train.continues) == 3
     assert "unfinished" not in said
+
+
+def test_a_continued_run_starts_from_the_rate_that_repairs_have_left(gossamer, train, home):
+    train(SPEC, 14)
+    unrepaired, _ = continued(gossamer, "unrepaired.toml", "--remaining", "--which", "live")
+    record = record_on(MergeRound.genesis(run_id(SPEC)), contributors=PEERS[:1])
+    review = Review(standings=[], verdicts=[], signatures=[], rollback_height=0, restores=0, repairs=2)
+    chain = MergeChain(LocalDisk(home.run_folder(run_id(SPEC))), run=run_id(SPEC), limits=DEFAULT_LIMITS)
+    trio.run(chain.add, committed(replace(record, review=review), PEERS[:3]))
+    rest, _ = continued(gossamer, "rest.toml", "--remaining", "--run", "notes")
+    assert rest.optimizer.learning_rate == pytest.approx(unrepaired.optimizer.learning_rate / 4)
+    more, _ = continued(gossamer, "more.toml", "--run", "notes")
+    assert more.optimizer.learning_rate == more.earlier.peak_rate == SPEC.optimizer.learning_rate / 4
 
 
 def test_a_run_is_kept_until_its_continuation_has_trained(gossamer, train):

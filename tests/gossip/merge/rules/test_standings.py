@@ -1,6 +1,7 @@
 """Standings follow from the records alone, and a robust record is refused unless its owners signed its sums."""
 
 import dataclasses
+from dataclasses import replace as replace_fields
 
 import pytest
 from msgspec import UNSET
@@ -126,6 +127,27 @@ FORGERIES = {
 def test_a_forged_record_is_refused(name):
     with pytest.raises(RecordRefused):
         check_record(FORGERIES[name](valid_record()), ROUND, SHAPE, SIGNERS[PEERS[0]])
+
+
+def restoring(height, repairs):
+    record = replace(valid_record(), results=[REF, REF])
+    review = next_review(ROUND, record.contributors, record.roster, restores=height, repairs=repairs)
+    return replace(record, review=review)
+
+
+def test_only_a_rollback_lowers_the_rate_and_only_once():
+    shape, signer = (
+        replace_fields(SHAPE, rules=replace_fields(SHAPE.rules, has_repairs=True)),
+        SIGNERS[PEERS[0]],
+    )
+    check_record(restoring(2, repairs=1), ROUND, shape, signer)
+    for forged in (restoring(2, repairs=2), restoring(4, repairs=1), reviewed(valid_record(), repairs=1)):
+        with pytest.raises(RecordRefused):
+            check_record(forged, ROUND, shape, signer)
+    with pytest.raises(RecordRefused):
+        check_record(valid_record(), replace_fields(ROUND, repairs=1), shape, signer)
+    with pytest.raises(RecordRefused, match="rules of another run"):
+        check_record(restoring(2, repairs=1), ROUND, SHAPE, signer)
 
 
 def test_a_review_is_refused_in_a_run_that_earlier_releases_can_join():

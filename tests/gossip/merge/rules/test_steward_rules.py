@@ -86,6 +86,15 @@ def test_rollback_must_restore_what_was_decided(changes):
         check(restoring(decided(ROLLBACK), **changes))
 
 
+def test_rollback_lowers_the_rate_only_as_decided():
+    repair = decided(replace(ROLLBACK, repairs=1))
+    review = next_review(THIRD_ROUND, (), THIRD_ROUND.roster, restores=1, repairs=1)
+    assert check(restoring(repair, review=review))
+    for record in (restoring(repair), restoring(decided(ROLLBACK), review=review)):
+        with pytest.raises(RecordRefused, match="does not carry out"):
+            check(record)
+
+
 def test_ordinary_record_leaves_a_pending_rollback_out():
     known = decided(EndRun(in_ms=5), after=decided(ROLLBACK))
     with pytest.raises(RecordRefused, match="does not carry out"):

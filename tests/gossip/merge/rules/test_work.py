@@ -1,5 +1,6 @@
 """The token counts in records, and the rules for combining two branches."""
 
+import dataclasses
 import random
 from dataclasses import replace
 
@@ -45,6 +46,16 @@ def combination(own, other, kept="both"):
 
 def check(record, round_, rules=RULES):
     check_record(record, round_, MergeShape((16,), rules=rules), CheapSigner(ADA))
+
+
+@pytest.mark.parametrize(("distrusts", "repairs"), [(False, 2), (True, 0)], ids=["friends", "strangers"])
+def test_a_combination_takes_over_the_repairs_of_friends_only(distrusts, repairs):
+    rules = dataclasses.replace(RULES, robust=True, has_repairs=True, distrusts_branches=distrusts)
+    other = dataclasses.replace(branch(BO, 5), repairs=2)
+    results = Combined(Combination(branch=other.head, kept="both"), list(RESULTS))
+    ballot = Ballot(attempt=0, proposer=ADA)
+    record = combining_record(branch(ADA, 5), results, rules, ballot=ballot, founders=[], absent=[])
+    assert MergeRound.after(record).repairs == repairs
 
 
 def test_branches_weigh_their_tokens_since_the_fork_in_any_order():
