@@ -38,17 +38,19 @@ def log_entries():
 
 @pytest.fixture(autouse=True)
 def empty_card(monkeypatch):
-    """Start like a new trainer process, with all of the card's memory. Large weights are not read from disk."""
+    """Start like a new trainer process, with all of the card's memory. Large empty weights are not read."""
     import torch
 
     from gossamer.node.trainer.other_ranks import use_device
     from gossamer.training.devices.allocator import release_unused_models
     from gossamer.training.models.formats.weight_files import StoredTensor
 
-    read_into = StoredTensor.read_into
-    monkeypatch.setattr(
-        StoredTensor, "read_into", lambda self, out: read_into(self, out) if out.nbytes < 1 << 20 else None
-    )
+    def read_unless_sparse(stored, destination, read_into=StoredTensor.read_into):
+        status = stored.file.path.stat()
+        if destination.nbytes < 1 << 20 or 512 * status.st_blocks > status.st_size / 2:
+            read_into(stored, destination)
+
+    monkeypatch.setattr(StoredTensor, "read_into", read_unless_sparse)
     sys.last_value = sys.last_traceback = sys.last_exc = (
         None  # They hold the model of a case that has failed.
     )
