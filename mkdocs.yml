@@ -43,6 +43,7 @@ nav:
       - Status: STATUS.md
   - Guides:
       - Fine-tuning: FINE-TUNING.md
+      - Learning from private data: PRIVACY.md
       - Teaching a language: TEACHING.md
       - Pretraining: PRETRAINING.md
       - Data: DATA.md

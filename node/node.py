@@ -18,6 +18,7 @@ from collections.abc import Callable
 from typing import Generic, TypeVar
 
 import trio
+from msgspec import UNSET
 
 from gossamer.common.rate_limiter import RateLimiter
 from gossamer.gossip.blobs.fetcher import BlobFetcher
@@ -46,6 +47,7 @@ from gossamer.node.status import Phase
 from gossamer.node.trainer.handle import TrainerHandle
 from gossamer.p2p.transport import PeerId, Transport
 from gossamer.training.one_byte.learner import ProbeLearner
+from gossamer.training.privacy.spent import PrivacySpent
 from gossamer.training.spec.run_spec import RunSpec
 
 HEARTBEAT_GROWTH = 4.0
@@ -156,6 +158,10 @@ class Node(Generic[M]):
     @property
     def tokens(self) -> int:
         return self._learner.tokens
+
+    @property
+    def privacy(self) -> PrivacySpent | None:
+        return self._learner.privacy if isinstance(self._learner, TrainerHandle) else None
 
     def reconfigure(self, options: NodeOptions) -> None:
         """Replace the options while the node runs. Only those in ``LIVE_SETTINGS`` may differ."""
@@ -271,6 +277,7 @@ class Node(Generic[M]):
             probes_or_departure=0,
             vector=b"",
             state=PAUSED if self.pause.is_active else b"",
+            epsilon=self.privacy.epsilon if self.privacy else UNSET,
         )
         return self.mode.heartbeat(common)
 

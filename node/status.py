@@ -12,6 +12,7 @@ from gossamer.common.errors import GossamerError
 from gossamer.common.formatting import duration, format_bytes, pluralize, rough_duration
 from gossamer.gossip.presence.names import member_label
 from gossamer.node.version import VERSION
+from gossamer.training.privacy.spent import PrivacySpent
 
 LABELS_MAX = 6
 
@@ -222,6 +223,8 @@ class MemberPart(msgspec.Struct, frozen=True, kw_only=True):
     tokens: int | None
     share: float
     """As in MemberContribution or, in a run without merges, its share of the tokens."""
+    epsilon: float | None = None
+    """As in PeerStatus."""
 
 
 class SourceResult(msgspec.Struct, frozen=True, kw_only=True):
@@ -266,6 +269,8 @@ class RunResult(msgspec.Struct, frozen=True, kw_only=True):
     alone_text: str
     forgetting_text: str = ""
     """The remedy, if the loss on general text rose clearly."""
+    privacy_text: str = ""
+    """Each member's spent privacy budget."""
 
     def rows(self) -> list[tuple[str, str]]:
         """Return the labels and sentences that a terminal shows."""
@@ -273,6 +278,7 @@ class RunResult(msgspec.Struct, frozen=True, kw_only=True):
             ("result", self.verdict_text),
             ("loss", self.loss_text),
             ("shares", self.members_text),
+            ("privacy", self.privacy_text),
             ("alone", self.alone_text),
             *(("source", each.text) for each in self.sources),
             ("note", self.forgetting_text),
@@ -457,6 +463,8 @@ class PeerStatus(msgspec.Struct, frozen=True, kw_only=True):
     merge_share: float | None = None
     epochs: float | None = None
     """How much of the member's data has been read; None unless the run sets ``train.sampling``."""
+    epsilon: float | None = None
+    """The privacy budget that the member has spent, by its own report; None without differential privacy."""
     records: int | None = None
     """One-byte mode: probes of this member that are applied to our weights."""
     behind: int | None = None
@@ -563,6 +571,8 @@ class NodeStatus(msgspec.Struct, frozen=True, kw_only=True):
     """One-line summary of the training data and of anything that was skipped; may be empty."""
     reading: DataReading | None = None
     """None unless the run sets ``train.sampling``."""
+    privacy: PrivacySpent | None = None
+    """None unless the node trains with differential privacy."""
     held_out_bytes: int | None = None
     held_out_digest: str | None = None
     """Digest of the held-out data, hex. Losses of nodes with the same digest are comparable."""
@@ -583,7 +593,10 @@ class NodeStatus(msgspec.Struct, frozen=True, kw_only=True):
     logged: dict[str, float | None] = {}
     """The latest values that a user's program has passed to ``Swarm.log``. JSON has null for non-finite ones."""
     unit: str = "byte"
-    """The unit of losses and token counts: byte, token or example. In a run of users' programs, it is step."""
+    """The unit of losses and token counts: byte, token or example. In a run of users' programs, it is step.
+
+    With differential privacy, counts are in records, and held-out losses are still per token.
+    """
     tokens_per_s: float
     """Smoothed over about 20 steps; 0 while the node is not training."""
     tokens: int

@@ -54,12 +54,13 @@ def request_of(
     data: str | None,
     started_by: StartedBy,
     *,
+    epsilon: float | None = None,
     private: bool | None = None,
     in_testnet: bool = False,
 ) -> StartRequest:
     flags.check(data)
     return StartRequest(
-        settings=flags.settings(data) | {"log_level": common.log_level},
+        settings=flags.settings(data) | {"epsilon": epsilon, "log_level": common.log_level},
         bootstrap=flags.bootstrap or (),
         private=private,
         linger=flags.linger,

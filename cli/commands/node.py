@@ -11,7 +11,7 @@ from gossamer.cli.commands.hangups import exit_with_parent
 from gossamer.cli.commands.node_options import NodeFlags
 from gossamer.cli.common import CommandContext
 from gossamer.cli.inputs.data_options import mixed_data, single_data
-from gossamer.cli.inputs.new_run_options import DataOption, NewRunOptions
+from gossamer.cli.inputs.new_run_options import DataOption, EpsilonOption, NewRunOptions
 from gossamer.cli.inputs.swarm_lists import From
 from gossamer.common.system.access import PRIVATE
 
@@ -88,6 +88,7 @@ def run(
         flags,
         first,
         "program" if for_program else "run",
+        epsilon=new_run.epsilon,
         private=private,
         in_testnet=parent is not None,
     )
@@ -107,6 +108,7 @@ def join(
     ],
     *,
     data: DataOption = None,
+    epsilon: EpsilonOption = None,
     flags: NodeFlags,
     source: From = None,
     yes: Annotated[
@@ -125,6 +127,6 @@ def join(
     from gossamer.cli.commands import launch
 
     request = launch.request_of(
-        common, flags, single_data(common, data), "program" if for_program else "join"
+        common, flags, single_data(common, data), "program" if for_program else "join", epsilon=epsilon
     )
     launch.join(common, request, invite, source, yes=yes, wait=wait)

@@ -35,7 +35,8 @@ def request_of(
     config = start.config(common.home)
     flags = start.settings
     if options.model is None:
-        if given := saved_specs.given_options(options.request(None, mix, public=False, starts_here=True)):
+        of_run = replace(options, epsilon=None)  # For an existing run, it is only this member's limit.
+        if given := saved_specs.given_options(of_run.request(None, mix, public=False, starts_here=True)):
             raise typer.BadParameter(f"{', '.join(given)} can only describe a new fine-tune: add --model")
         return None
     if flags["forward_only"] and not options.one_byte:
@@ -43,7 +44,9 @@ def request_of(
     check_can_found(config)
     if flags["base_path"] is not None or start.is_rendezvous:
         raise typer.BadParameter("--model cannot be combined with --base or --bootstrap-only")
-    request = options.request(config.data_path, mix, public=config.public, starts_here=True)
+    request = replace(options, epsilon=config.epsilon).request(
+        config.data_path, mix, public=config.public, starts_here=True
+    )
     if options.share_data and flags["data_path"] is None:  # The setting may name data for other runs.
         raise typer.BadParameter("--share-data needs the data to share: name it with --data")
     return request
@@ -61,6 +64,11 @@ def spec_file_for(common: CommandContext, request: RunRequest, config: NodeConfi
     if not config.wait_for and (plan.length.duration_s or math.inf) < SHORT_RUN_S:
         common.hint(
             "friends   this run may end before a friend can join; to wait for one, stop and add --wait-for 2"
+        )
+    if not request.epsilon and (private := saved_specs.private_run_on(home, request)):
+        common.warn(
+            f"warning   {private} protects this data with differential privacy, and the new run does not\n"
+            "          to protect it, stop before you invite anyone, and add --epsilon"
         )
     if similar:
         common.warn(
@@ -86,7 +94,9 @@ def plan_spec(
             from gossamer.cli.views import plan as view
             from gossamer.node.planning.process import plan_in_subprocess
 
-        plan = plan_in_subprocess(replace(request, name=name), config, common.doing)
+        plan = plan_in_subprocess(
+            replace(request, name=name, ledger=home.privacy_folder), config, common.doing
+        )
         file = saved_specs.save_spec(home, request, plan.spec)
     if warning := view.unused_gpu_warning(plan):
         common.hint(warning)

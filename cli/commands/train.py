@@ -18,7 +18,12 @@ from gossamer.cli.inputs.data_options import (
     single_data,
 )
 from gossamer.cli.inputs.length_options import LengthOptions
-from gossamer.cli.inputs.new_run_options import NewRunOptions, TrafficOption, checked_learning_rate
+from gossamer.cli.inputs.new_run_options import (
+    EpsilonOption,
+    NewRunOptions,
+    TrafficOption,
+    checked_learning_rate,
+)
 from gossamer.cli.inputs.run_ids import find_run
 from gossamer.cli.inputs.settings import PlanningFlags
 from gossamer.cli.inputs.weights import WeightsChoice, weights_kind
@@ -69,6 +74,7 @@ def new(
         data = configured_data(config)
     name = new_run.name or default_name(file, model, data if new_run.share_data else None)
     request = replace(new_run, name=name).request(data, others, public=public, starts_here=False)
+    request = replace(request, ledger=common.home.privacy_folder)
     check_not_exists(file)
     common.show_log(brief=True)
     with common.activity("reading the data" if model is None else "inspecting the model and the data"):
@@ -121,6 +127,7 @@ def continue_last(
         ),
     ] = None,
     traffic: TrafficOption = None,
+    epsilon: EpsilonOption = None,
     run: Annotated[
         str | None,
         typer.Option(
@@ -175,7 +182,19 @@ def continue_last(
     if past is not None and data is None and not share_data:
         data, earlier_columns = remembered_data(home, past)
         flags = replace(flags, columns=flags.columns or earlier_columns)
-    request = RunRequest(data=data, length=asked, usage=usage, share_data=share_data, traffic=traffic)
+    # A higher total needs this member's consent, and the spec's alone does not give it.
+    consent = ["--epsilon", f"{epsilon:g}"] if epsilon else []
+    if past is not None and past.spec.privacy:
+        epsilon = epsilon or past.spec.privacy.epsilon
+    request = RunRequest(
+        data=data,
+        length=asked,
+        usage=usage,
+        share_data=share_data,
+        traffic=traffic,
+        epsilon=epsilon,
+        ledger=home.privacy_folder,
+    )
     past = check_continuable(home, past, request, run)
     if past.spec.one_byte and learning_rate is not None:
         raise typer.BadParameter(
@@ -183,7 +202,7 @@ def continue_last(
         )
     if past.spec.shared_data and flags.columns and data is None:
         raise typer.BadParameter("--columns needs --data, because shared data keeps its column mapping")
-    kept = member_options(home, past.id).without(*flags.given())
+    kept = member_options(home, past.id).without(*flags.given(), *(["epsilon"] if consent else []))
     config = flags.load(common, {key: option.value for key, option in kept.settings.items()})
     common.show_log(brief=True)
     with home.lock(), home.translate_errors():
@@ -228,7 +247,7 @@ def continue_last(
         )
     if as_before := kept.for_spec(spec).as_flags():
         lines.append(f"options  as before: {as_before}")
-    options = [*view.data_flags(spec, data, flags.columns), *flags.for_run()]
+    options = [*view.data_flags(spec, data, flags.columns), *flags.for_run(), *consent]
     lines += [
         f"written  {file}: {spec.train.steps:,} more steps",
         f"next     {shell.join(['gossamer', 'run', '--run', str(file), *options])}",

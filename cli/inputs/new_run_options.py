@@ -17,6 +17,7 @@ from gossamer.cli.inputs.length_options import LengthOptions
 from gossamer.common.units import parse_bytes
 from gossamer.node.planning.request import Mix, RunRequest
 from gossamer.training.spec.models import RANK_MAX, SIZE_MAX, SIZE_MIN
+from gossamer.training.spec.privacy import EPSILON_MAX, EPSILON_MIN
 from gossamer.training.spec.sections import (
     PEER_ID_PATTERN,
     STEWARDS_MAX,
@@ -63,6 +64,13 @@ def _checked_traffic(text: str) -> int:
     return size
 
 
+def _checked_epsilon(text: str) -> float:
+    with contextlib.suppress(ValueError):
+        if EPSILON_MIN <= (epsilon := float(text)) <= EPSILON_MAX:
+            return epsilon
+    raise typer.BadParameter(f"{text!r} is not a number from {EPSILON_MIN:g} to {EPSILON_MAX:g}, such as 8")
+
+
 def _size_argument(size: int) -> str:
     rounded = size_text(size)
     return rounded if parse_size(rounded) == size else str(size)
@@ -84,6 +92,16 @@ DataOption = Annotated[
         metavar="PATH",
         help="Training data: a file or folder with text, JSON Lines, CSV, Parquet or .npz,"
         " or the name of a data set on the Hugging Face Hub.",
+    ),
+]
+EpsilonOption = Annotated[
+    float | None,
+    typer.Option(
+        "--epsilon",
+        metavar="NUMBER",
+        help="Train with differential privacy, and let your records spend at most this much in all runs together."
+        " Lower is more private, and 8 is common. A run without differential privacy is refused.",
+        parser=_checked_epsilon,
     ),
 ]
 _MIX = _option(
@@ -167,6 +185,7 @@ _SIZED_FOR = _option(
 class NewRunOptions:
     model: Annotated[str | None, _MODEL] = None
     data: DataOption = None
+    epsilon: EpsilonOption = None
     name: Annotated[str | None, _NAME] = None
     share_data: Annotated[bool, _option("--share-data", SHARE_DATA_HELP)] = False
     mix: Annotated[str | None, _MIX] = None
@@ -211,6 +230,7 @@ class NewRunOptions:
             from_scratch=self.from_scratch,
             size=self.size,
             traffic=self.traffic,
+            epsilon=self.epsilon,
             one_byte=self.one_byte,
             public=public,
             stewards=tuple(self.steward or ()),
@@ -236,6 +256,7 @@ class NewRunOptions:
             ("--size", self.size and _size_argument(self.size)),
             ("--one-byte", self.one_byte),
             *(("--data", each) for each in self.data or ()),
+            ("--epsilon", self.epsilon),
             ("--mix", self.mix),
             ("--share-data", self.share_data),
             ("--name", self.name),

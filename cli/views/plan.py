@@ -21,6 +21,7 @@ from gossamer.node.planning.step_time import StepTime
 from gossamer.node.shared_data.data_text import forgetting_remedy, share_text, shared_text
 from gossamer.training.data.parsing.columns import Columns
 from gossamer.training.one_byte.subspace import BASIS_CODEC
+from gossamer.training.privacy.spent import epsilon_text
 from gossamer.training.spec.models import CustomSpec, GptSpec, MlpSpec
 from gossamer.training.spec.pretraining import TOKENS_PER_PARAMETER
 from gossamer.training.spec.run_spec import RunSpec
@@ -56,6 +57,8 @@ def plan_facts(plan: RunPlan) -> dict[str, object]:
         facts["shared_data"] = msgspec.to_builtins(shared)
     if mix := _mix(plan.length):
         facts["mix"] = [{"label": label, "share": share, "epochs": epochs} for label, share, epochs in mix]
+    if plan.privacy and plan.spec.privacy:
+        facts["privacy"] = msgspec.to_builtins(plan.spec.privacy) | msgspec.to_builtins(plan.privacy)
     if plan.warnings:
         facts["warnings"] = msgspec.to_builtins(plan.warnings)
     return facts
@@ -80,7 +83,7 @@ def plan_lines(plan: RunPlan, request: RunRequest) -> list[str]:
         lines += [f"{label:<8} {text}" for label, text in _budget_rows(plan.traffic)]
     if plan.spec.shared_data:
         lines += _sharing_lines(plan.spec)
-    return lines + [f"{label:<8} {text}" for label, text in _warning_rows(plan)]
+    return lines + [f"{label:<8} {text}" for label, text in _privacy_rows(plan) + _warning_rows(plan)]
 
 
 def summary_rows(plan: RunPlan, request: RunRequest) -> list[tuple[str, str]]:
@@ -97,7 +100,7 @@ def summary_rows(plan: RunPlan, request: RunRequest) -> list[tuple[str, str]]:
     rows = [
         ("model", f"{plan.model.name or Path(str(request.model)).name} {method}, {parameters:,} parameters"),
         ("length", f"{steps}, {length.coverage()} with {pluralize(length.members, 'member')}"),
-        ("time", f"{time}; set it with --epochs, --for or --steps"),
+        ("time", f"{time}; set it with {_length_options(plan.spec)}"),
         *_mix_rows(length),
         *_size_rows(plan),
     ]
@@ -113,7 +116,36 @@ def summary_rows(plan: RunPlan, request: RunRequest) -> list[tuple[str, str]]:
         rows.append(("shared", f"anyone who can join can download all of {shared_text(plan.spec)}"))
     if request.public and not request.name:
         rows.append(("name", f"{plan.spec.name}, which others see; set it with --name"))
-    return rows + _warning_rows(plan)
+    return rows + _privacy_rows(plan) + _warning_rows(plan)
+
+
+def _privacy_rows(plan: RunPlan) -> list[tuple[str, str]]:
+    if not (plan.privacy and (privacy := plan.spec.privacy)):
+        return []
+    facts = plan.privacy
+    earlier = f", of which earlier runs have spent {epsilon_text(facts.spent_before)}" * bool(
+        facts.spent_before
+    )
+    return [
+        ("privacy", f"epsilon {privacy.epsilon:g}{earlier}, and delta {facts.delta:g}"),
+        (
+            "protects",
+            "each record: the other members and the model reveal little more than they would without it."
+            " A person with many records is protected less",
+        ),
+        (
+            "public",
+            f"that you have about {facts.records:,} records, their format, and the time that your steps take",
+        ),
+        (
+            "noise",
+            f"{facts.noise:.2f} times the norm of {privacy.clip_norm:g} to which each record's gradient is clipped",
+        ),
+        (
+            "note",
+            "a model that never leaves you needs no noise, and often learns more alone than a private swarm does",
+        ),
+    ]
 
 
 def _budget_rows(traffic: Traffic) -> list[tuple[str, str]]:
@@ -167,7 +199,7 @@ def _size_rows(plan: RunPlan) -> list[tuple[str, str]]:
                     f"{TOKENS_PER_PARAMETER} per parameter is usual; in this time, a smaller model learns more",
                 )
             )
-    elif model.has_large_text and not plan.spec.one_byte:
+    elif model.has_large_text and not (plan.spec.one_byte or plan.spec.privacy):
         advice = "start from a whole model" if plan.spec.lora else "add --lora or --full"
         rows.append(
             ("note", f"a fine-tune absorbs little of this much text; to continue pretraining, {advice}")
@@ -216,9 +248,10 @@ def unused_gpu_warning(plan: RunPlan) -> str | None:
 
 def continuation_lines(spec: RunSpec) -> list[str]:
     scaled = ", times a factor for this model" if spec.scales_with_weights else ""
+    order = "unread data first" if spec.train.continues else "the data from its start"
     return [
         f"rate     a peak of {spec.optimizer.learning_rate:.2g}{scaled}; set it with --learning-rate",
-        f"reads    {'unread data first' if spec.train.continues else 'the data from its start'}",
+        f"reads    {'random samples of the records' if spec.privacy else order}",
     ]
 
 
@@ -248,6 +281,8 @@ def next_step_lines(
     trial, start = ["gossamer", "testnet", "up", *run], ["gossamer", "run", *run, *hardware]
     if plan.model:
         trial += ["--alone", "1"]
+    if request.epsilon:
+        start += ["--epsilon", f"{request.epsilon:g}"]
     if request.public:
         start.append("--public")
     if request.one_byte:
@@ -339,16 +374,22 @@ def _epoch_limit_text(length: Length) -> str:
     )
 
 
+def _length_options(spec: RunSpec) -> str:
+    return "--epochs or --steps" if spec.privacy else "--epochs, --for or --steps"
+
+
 def _length_lines(length: Length) -> list[str]:
     steps = f"{pluralize(length.spec.train.steps, 'step')} of {_step_size(length.spec)} per member"
     lines = [
-        f"length   {'up to ' if length.epochs_max else ''}{steps}; set it with --epochs, --for or --steps"
+        f"length   {'up to ' if length.epochs_max else ''}{steps}; set it with {_length_options(length.spec)}"
     ]
     if not isinstance(length.epoch, Epoch):
         lines.append(f"covers   unknown: {length.epoch.what}")
     elif length.epochs_max:
         lines.append(f"covers   {length.coverage()} with {pluralize(length.members, 'member')}")
         lines.append(f"         {_epoch_limit_text(length)}")
+    elif length.spec.privacy:
+        lines.append(f"covers   {replace(length, members=1).coverage()}")
     elif length.members == 1:
         lines.append(f"covers   {length.coverage()} per member")
         lines.append(
@@ -388,6 +429,8 @@ def _time_text(length: Length) -> str:
 def _step_size(spec: RunSpec) -> str:
     if isinstance(spec.model, MlpSpec | CustomSpec):
         return pluralize(StepPlan.of(spec.train).sequences, "example")
+    if spec.privacy:
+        return f"about {pluralize(StepPlan.of(spec.train).sequences, 'record')}"
     unit = "byte" if isinstance(spec.model, GptSpec) else "token"
     return pluralize(spec.step_tokens, unit)
 

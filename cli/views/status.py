@@ -37,6 +37,7 @@ from gossamer.node.status import (
     speed_text,
     steps_text,
 )
+from gossamer.training.privacy.spent import epsilon_text
 
 MIX_PEERS_SHOWN = 3
 ARRIVAL_CELLS = 20
@@ -300,6 +301,7 @@ def _member_lines(status: NodeStatus) -> list[tuple[str, str]]:
         *_standby_lines(status),
         *_waiting_lines(status),
         ("train", _training_text(status)),
+        *_privacy_lines(status),
         *([("logged", _logged_text(status.logged))] if status.logged else []),
         *([("data", escape(one_line(status.data)))] if status.data else []),
         *([("read", _reading_text(status.reading, status.unit))] if status.reading else []),
@@ -316,6 +318,18 @@ def _member_lines(status: NodeStatus) -> list[tuple[str, str]]:
         ("disk", f"{stored} of shared weights  checkpoint at step {status.checkpoint_step:,}"),
         *([("charts", _tensorboard_command(status))] if status.tensorboard_dir else []),
     ]
+
+
+def _privacy_lines(status: NodeStatus) -> list[tuple[str, str]]:
+    texts = [] if status.privacy is None else [status.privacy.text]
+    if status.privacy and status.privacy.is_exhausted and status.phase != "finished":
+        texts[0] += ", so this node trains no more"
+    texts += [
+        f"{member_label(peer.peer, peer.name)} {epsilon_text(peer.epsilon)}"
+        for peer in status.peers
+        if peer.epsilon is not None and status.result is None  # The result lists them.
+    ]
+    return [("budget", escape(one_line("; ".join(texts))))] if texts else []
 
 
 def _steward_lines(status: NodeStatus) -> list[tuple[str, str]]:
@@ -340,6 +354,8 @@ def _training_text(status: NodeStatus) -> str:
     measured = f"loss {loss(status.loss)} on training data"
     if status.is_custom and status.loss is None:
         measured = "no loss yet (report it with swarm.log(loss=...))"
+    elif status.privacy:
+        measured = "no loss is measured (see it with gossamer eval)"
     return f"{measured}  {speed_text(status)}  {escape(one_line(status.device))}  {size}"
 
 

@@ -134,7 +134,10 @@ class Heartbeat(GossipMessage, frozen=True, kw_only=True):
     steps_per_s: Annotated[float, Meta(ge=0, le=1e9)]
     tokens: Count
     loss: Annotated[float, Meta(ge=-1e9, le=1e9)]
-    """Smoothed training loss; 0 before the first step since the node was started. Negative only in a custom run."""
+    """Smoothed training loss; 0 before the first step since the node was started, and with ``[privacy]``.
+
+    Negative only in a custom run.
+    """
     head: Hash
     """The hash of the member's latest committed merge record."""
     head_height: Count
@@ -162,6 +165,8 @@ class Heartbeat(GossipMessage, frozen=True, kw_only=True):
     """The time until the end that the member asks for. Present only with recipe 4 or later."""
     fingerprint: Hash | UnsetType = UNSET
     """Similar for programs that train on the same batches. Present only in a custom run with recipe 2 or later."""
+    epsilon: Annotated[float, Meta(ge=0, le=1e6)] | UnsetType = UNSET
+    """The privacy budget that the member's records have spent. Present only in a run with ``[privacy]``."""
 
 
 def _check_snapshot_blobs(*blobs: BlobRef | None) -> None:

@@ -23,6 +23,8 @@ from gossamer.node.trainer.link import Call, TrainerGone
 from gossamer.node.trainer.protocol import Add, Command, Progress, Read, Reply, Restore, Skip, Write
 from gossamer.node.weights.mode import WeightsNode
 from gossamer.training.inner.learner import NO_STEPS, Learner, SliceReport
+from gossamer.training.inner.trainer import Trainer
+from gossamer.training.privacy.spent import PrivacySpent
 from gossamer.training.spec.step_plan import StepPlan
 
 
@@ -127,6 +129,7 @@ class SimTrainer(BuiltinHandle):
         super().__init__(learner.spec, learner.layout, compute, Path())
         self.learner, self.reader, self.costs = learner, learner.reader, costs
         self.step, self.idle_steps, self.tokens = learner.step, learner.idle_steps, learner.tokens
+        self.privacy = _privacy_of(learner)
         self.runs_ahead = runs_ahead
         self._is_suspended = False
         self.process = SimLink(learner, lambda: self.is_paused)
@@ -167,6 +170,7 @@ class SimTrainer(BuiltinHandle):
         learner.rate_factor = self.rate_factor
         report = learner.run_slice(steps)
         self.step, self.idle_steps, self.tokens = learner.step, learner.idle_steps, learner.tokens
+        self.privacy = _privacy_of(learner)
         process.end_step()
         return report
 
@@ -226,6 +230,10 @@ class SimLauncher:
 
     async def begin_afresh(self) -> None:
         await self._trainer.between_steps(self._trainer.keep_trainers_weights)
+
+
+def _privacy_of(learner: Learner) -> PrivacySpent | None:
+    return learner.privacy if isinstance(learner, Trainer) else None
 
 
 def trainer_of(node: WeightsNode) -> SimTrainer:

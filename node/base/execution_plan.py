@@ -97,7 +97,7 @@ def plan_within_settings(
         base_precision=config.base_precision,
         base_streaming=config.base_streaming,
         checkpoint_activations=config.checkpoint_activations,
-        fast_paths=config.fast_paths,
+        fast_paths=config.fast_paths and not spec.privacy,
         can_be_keeper=_is_existing_run(spec, config),
         earlier_dtype=earlier,
     )

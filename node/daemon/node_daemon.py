@@ -57,7 +57,14 @@ from gossamer.node.runtime import NodeOptions, Runtime
 from gossamer.node.state.persistent_state import begin_incarnation
 from gossamer.node.status import NodeStatus, Phase, phase_text
 from gossamer.training.inner.optimizers import extra_state
-from gossamer.training.spec.run_spec import JOIN_WITH_PROGRAM, RunSpec, check_custom, needs_program, run_id
+from gossamer.training.spec.run_spec import (
+    JOIN_WITH_PROGRAM,
+    RunSpec,
+    SpecError,
+    check_custom,
+    needs_program,
+    run_id,
+)
 
 log = structlog.get_logger()
 
@@ -77,8 +84,20 @@ def run_node(start: NodeStart, trainer: TrainerProcess | None) -> bool:
 
 
 def _check_started_by(started_by: StartedBy, config: NodeConfig, spec: RunSpec) -> None:
-    """Raise SpecError if a command joins a run that needs a program, or a program joins any other run."""
+    """Raise SpecError if a command joins a run that needs a program, or a program joins any other run.
+
+    The same holds if the run cannot give the privacy that the member requires.
+    """
     check_standby(spec, trains=config.train, hours=Hours.parse(config.hours))
+    if config.epsilon and config.train and not spec.privacy:
+        raise SpecError(
+            f"the run {spec.name} has no differential privacy, but this node requires an epsilon of {config.epsilon:g}",
+            why="its members would learn from your records without noise",
+            fix=[
+                "ask its founder for a run with --epsilon",
+                "or, to train without the guarantee, leave out --epsilon and remove epsilon from config.toml",
+            ],
+        )
     if started_by == "program":
         check_custom(spec)
         check_trains(config.train)

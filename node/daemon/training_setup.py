@@ -80,6 +80,7 @@ from gossamer.training.one_byte.adapter_learner import AdapterLearner
 from gossamer.training.one_byte.learner import OneByteLearner, build_one_byte_task
 from gossamer.training.one_byte.subspace import Subspace, adapted_layers
 from gossamer.training.outer.state import outer_optimizer_of
+from gossamer.training.privacy.ledger import Ledger
 from gossamer.training.spec.run_spec import canonical_bytes, run_id
 
 HOLDERS_KNOWN_MAX = 16
@@ -178,6 +179,7 @@ class TrainerLauncher:
             await log_costs(context, source.providers, keeping_footprint(layout.total))
         training = self._open(layout, compute)
         self.trainer.is_released = True
+        self.trainer.privacy = Ledger(context.home.privacy_folder).spent(run_id(spec))
         return training
 
     def _open(self, layout: ParameterLayout, compute: Compute) -> Training:
@@ -192,6 +194,11 @@ class TrainerLauncher:
         self.gpus = built.gpus
         trainer.base_precision = built.base_precision
         trainer.forward_only = built.forward_only
+        if built.privacy:
+            trainer.privacy = built.privacy
+            log.info(
+                "differential privacy", budget=built.privacy.text, brief=[("privacy", built.privacy.text)]
+            )
         known = self._model.facts = structs.replace(self._model.facts, base_precision=built.base_precision)
         if known.device and (known.data_digest, known.held_out_digest) == (
             built.facts.data_digest,

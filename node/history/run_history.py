@@ -29,6 +29,8 @@ class KnownMember(msgspec.Struct):
     name: str = ""
     tokens: int | None = None
     epochs: float | None = None
+    epsilon: float | None = None
+    """The privacy budget that it has spent."""
 
 
 class RunHistory(msgspec.Struct):
@@ -59,16 +61,24 @@ class RunHistory(msgspec.Struct):
             # A restarted node has no heartbeats of the members that have left, so it would omit what they read.
             known = self.epochs if self.data_tokens == status.reading.tokens else None
             self.epochs, self.data_tokens = max(status.reading.epochs, known or 0.0), status.reading.tokens
-        self.members[status.peer] = KnownMember(status.display_name, status.tokens, self.epochs)
+        epsilon = self._highest_epsilon(status.peer, status.privacy.epsilon if status.privacy else None)
+        self.members[status.peer] = KnownMember(status.display_name, status.tokens, self.epochs, epsilon)
         for peer in status.peers:
             if peer.tokens:
                 name = peer.name or self.members.get(peer.peer, KnownMember()).name
-                self.members[peer.peer] = KnownMember(name, peer.tokens, peer.epochs)
+                epsilon = self._highest_epsilon(peer.peer, peer.epsilon)
+                self.members[peer.peer] = KnownMember(name, peer.tokens, peer.epochs, epsilon)
         if len(self.members) > MEMBERS_MAX:
             kept = {self.own_peer, *heapq.nlargest(MEMBERS_MAX - 1, self.members, self._weight_of)}
             self.members = {peer: member for peer, member in self.members.items() if peer in kept}
         for loss in losses_in(status):
             add_loss(self.curves, *loss)
+
+    def epsilon_of(self, peer: str) -> float | None:
+        return self.members.get(peer, KnownMember()).epsilon
+
+    def _highest_epsilon(self, peer: str, reported: float | None) -> float | None:
+        return max((each for each in (self.epsilon_of(peer), reported) if each is not None), default=None)
 
     def count_merges(self, chain: MergeChain, spec: RunSpec) -> None:
         self.counter.follow(chain, weighting_of(spec))

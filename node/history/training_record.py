@@ -23,7 +23,12 @@ def training_record(
     members = [] if contributions is None else contributions.members
     rows = {
         m.peer: MemberRow(
-            label=label(m.peer), tokens=m.tokens, merges=m.merges, share=m.share, epochs=m.epochs
+            label=label(m.peer),
+            tokens=m.tokens,
+            merges=m.merges,
+            share=m.share,
+            epochs=m.epochs,
+            epsilon=history.epsilon_of(m.peer),
         )
         for m in members
     }

@@ -22,13 +22,14 @@ from gossamer.common.formatting import format_bytes
 from gossamer.gossip.presence.names import check_display_name
 from gossamer.node.progress.hours import ALWAYS, Hours
 from gossamer.training.data.parsing.columns import COLUMNS_HELP, Columns
+from gossamer.training.spec.privacy import EPSILON_MAX, EPSILON_MIN
 
 
 class ConfigError(GossamerError):
     """A setting is unknown or invalid. The message says where it was set."""
 
 
-def _about(text: str, example: str | bool = "", **bounds: Any) -> Meta:
+def _about(text: str, example: str | bool | float = "", **bounds: Any) -> Meta:
     """Return a setting's bounds and user documentation. ``example`` is shown for settings without a default."""
     return Meta(description=text, examples=[example] if example else None, **bounds)
 
@@ -388,6 +389,15 @@ class NodeConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
             max_length=4,
         ),
     ] = ("start", "own", "merged", "curve")
+    epsilon: Annotated[
+        Annotated[float, Meta(ge=EPSILON_MIN, le=EPSILON_MAX)] | None,
+        _about(
+            "The most that this node's records may spend under differential privacy, in all runs together. The node"
+            " then refuses to train in a run without it. If it is not set, the limit of earlier runs on the records"
+            " applies, or else the run's.",
+            8.0,
+        ),
+    ] = None
     small_data_epochs: Annotated[
         float,
         _about(

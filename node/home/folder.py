@@ -121,6 +121,11 @@ class Home:
         """It holds some of the member's own records, so it is outside the run's folder, from which peers are served."""
         return self.data_folder / "data-notes" / run.hex()[:16]
 
+    @property
+    def privacy_folder(self) -> Path:
+        """The ledger of privacy budgets. It outlives all runs."""
+        return self.data_folder / "privacy"
+
     def remember_run(self, run: bytes) -> None:
         """Make ``run`` the one that ``gossamer run`` resumes by default."""
         self.create()

@@ -27,7 +27,7 @@ from gossamer.training.inner.tasks import Task
 from gossamer.training.models.definition.extras import INSTALL
 from gossamer.training.models.tuning.tuned_model import TunedModel
 from gossamer.training.publish.companion_files import write_companions
-from gossamer.training.publish.model_card import ModelCard, TrainingRecord
+from gossamer.training.publish.model_card import ModelCard, TrainingRecord, private_card
 from gossamer.training.publish.model_folder import (
     ModelFolderError,
     check_base_not_overwritten,
@@ -102,6 +102,8 @@ def write_result(
                 record=record,
                 plain_completions=plain_completions,
             )
+            if spec.privacy:
+                card = private_card(card, spec.privacy.epsilon)
             written = write_model(
                 out, model, weights.tensors, merged=request.merged, card=card, dtype=_DTYPES[request.dtype]
             )

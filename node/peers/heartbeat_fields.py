@@ -68,6 +68,7 @@ def is_allowed_in(spec: RunSpec, body: GossipMessage) -> bool:
         and (body.finish is UNSET or spec.rules.finishes_on_request)
         and (body.finish_in_s is UNSET or spec.has_deadlines)
         and (body.fingerprint is UNSET or (spec.is_custom and spec.rules.shares_program_state))
+        and (body.epsilon is UNSET or spec.privacy is not UNSET)
         and (body.loss >= 0 or spec.is_custom)
     )
 

@@ -26,6 +26,7 @@ from gossamer.node.planning.data_files import (
 )
 from gossamer.node.planning.length import Doing, find_local_model, plan_length
 from gossamer.node.planning.plan import RunPlan
+from gossamer.node.planning.private_run import with_privacy_facts
 from gossamer.node.planning.remaining_run import remaining_spec, with_reading_of
 from gossamer.node.planning.request import RunRequest, with_context, with_traffic_budget
 from gossamer.node.planning.shared_data import DataToShare, stored_location, with_shared_data
@@ -58,6 +59,11 @@ def check_continuable(home: Home, past: PastRun | None, request: RunRequest, nam
             "there is no run to continue",
             why=f"{'the last run' if named is None else f'the run {named[:16]}'} in this home has no checkpoint",
             fix=["train first: gossamer run", "or name the home of a node that has trained: --home PATH"],
+        )
+    if request.epsilon and not past.spec.privacy:
+        raise UsageError(
+            f"--epsilon cannot protect the records that {past.spec.name} has learned without it. To tune its result"
+            " on other records, export it, and run: gossamer run --model EXPORT --data PATH --epsilon NUMBER"
         )
     if past.spec.one_byte and request.length.patience:
         raise UsageError("one-byte mode does not support --patience")
@@ -92,6 +98,8 @@ def plan_continued_run(
 
     ``trained`` describes the weights that the new run starts from.
     """
+    if past.spec.privacy:
+        return _plan_private(home, past, with_earlier(past.spec, trained), request, config, doing)
     keeps_data = past.spec.shared_data is not None and request.data is None
     has_same_data = keeps_data or _is_own_data_of(home, past, request.data)
     earlier = _with_reader(with_rate_in_force(past), has_same_data=has_same_data)
@@ -122,6 +130,23 @@ def plan_continued_run(
         spec = with_reading_of(past, spec)
     spec = with_earlier(_with_budget(spec, past.spec, request), trained)
     return RunPlan(dataclasses.replace(length, spec=spec), context=context, warnings=warnings)
+
+
+def _plan_private(
+    home: Home, past: PastRun, spec: RunSpec, request: RunRequest, config: NodeConfig, doing: Doing
+) -> RunPlan:
+    """The run keeps its context and its batch, because its spec must not follow the records."""
+    assert spec.privacy
+    assert request.epsilon
+    spec = replace(spec, privacy=replace(spec.privacy, epsilon=request.epsilon))
+    location = locate_data(request.data or config.data_path, config, may_shard=False)
+    model = find_local_model(past.spec, home.run_folder(past.id) / FOLDER)
+    if model and request.usage.context:
+        plan_context(spec, model.pretrained, None, None, asked=request.usage.context)
+    spec = replace(request.usage.apply(spec), train=spec.train)
+    spec = _with_budget(spec, past.spec, request)
+    plan = RunPlan(plan_length(spec, request.length, location, model, config, doing=doing))
+    return with_privacy_facts(plan, request, location, model.pretrained) if model and location.path else plan
 
 
 def _with_budget(spec: RunSpec, earlier: RunSpec, request: RunRequest) -> RunSpec:
@@ -209,6 +234,8 @@ def plan_remaining_run(
     spec = with_earlier(_with_budget(remaining_spec(past, done, request), past.spec, request), trained)
     if request.data is not None:
         resolve_data_path(spec, request.data, {})
+    if spec.privacy:
+        return _plan_private(home, past, spec, request, config, doing)
     location = (
         _shared_data(home, past)
         if spec.shared_data

@@ -38,6 +38,7 @@ from gossamer.training.spec.run_spec import RunSpec
 from gossamer.training.spec.sections import JsonlDataSpec
 from gossamer.training.spec.shared_data import first_share
 from gossamer.training.tokens.dataset import TokenData
+from gossamer.training.tokens.private_records import public_count
 from gossamer.training.tokens.run_rules import with_run_rules
 from gossamer.training.tokens.shards.byte_encoder import ByteEncoder
 from gossamer.training.tokens.tokenization import ModelEncoder
@@ -59,6 +60,8 @@ class Epoch(msgspec.Struct, frozen=True, tag=True):
     """True if only the beginning of the data was read, so that an epoch is longer."""
     sources: tuple[float, ...] = ()
     """The sequences in each source of a mixture."""
+    packed: float = 0.0
+    """With differential privacy, ``sequences`` counts records, which would fill this many packed sequences."""
 
 
 def measure_epoch(
@@ -73,6 +76,8 @@ def measure_epoch(
     measure = partial(_measure_source, spec, pretrained=pretrained, folder=folder, read_all=read_all)
     others = [measure(each.source, each.location).sequences for each in location.mixed]
     first = measure(source_of(spec.data), location)  # Last, so that the sample is of this source.
+    if spec.privacy:
+        return Epoch(public_count(spec, location), first.held_out_bytes, packed=first.sequences)
     if not others:
         return first
     share = first_share(each.share for each in location.mixed)

@@ -26,6 +26,7 @@ from gossamer.training.data.loading.location import DataLocation
 from gossamer.training.models.definition.pretrained_config import PretrainedError
 from gossamer.training.models.pretrained import Pretrained
 from gossamer.training.spec.models import HuggingFaceSpec
+from gossamer.training.spec.privacy import PRIVATE_STEPS_MAX
 from gossamer.training.spec.recommended import MERGE_STEPS_MIN, merge_steps
 from gossamer.training.spec.run_spec import RunSpec, SpecError
 from gossamer.training.spec.schedules import Schedule
@@ -37,6 +38,8 @@ MERGES_MIN = 5
 """Even a short run merges this often, so that members learn from each other before the end."""
 SHARED_STEPS_MIN = 200
 """Dividing fewer steps would leave each member too few to learn."""
+PRIVATE_COST = 1.2
+"""The time of a private step, relative to an ordinary one with the same tokens."""
 EVALUATIONS = 3
 """A node measures the held-out loss of the initial weights, its own final weights and the final merge."""
 
@@ -171,6 +174,15 @@ class Length:
         limited = shared and msgspec.structs.replace(shared, epochs=epochs or UNSET, swarm_epochs_max=UNSET)
         return replace(self, spec=with_shared_data(self.spec, limited))
 
+    def as_packed(self) -> RunSpec:
+        """Return a spec without privacy whose steps cost about the same. Timing it spends no budget."""
+        if not self.spec.privacy:
+            return self.spec
+        fill = self.epoch.packed / self.epoch.sequences if isinstance(self.epoch, Epoch) else 1.0
+        batch = max(1, min(self.spec.train.batch, round(PRIVATE_COST * fill * self.spec.train.batch)))
+        train = msgspec.structs.replace(self.spec.train, batch=batch)
+        return msgspec.structs.replace(self.spec, privacy=UNSET, train=train)
+
     def coverage(self) -> str:
         """Describe how much of the data all members read together."""
         if not isinstance(self.epoch, Epoch):
@@ -210,7 +222,7 @@ def plan_length(
 
     def with_time(length: Length) -> Length:
         doing("timing a few training steps")
-        return replace(length, step=_step(length.spec, data, model, folder, options, config))
+        return replace(length, step=_step(length.as_packed(), data, model, folder, options, config))
 
     if options.patience is not None:
         spec = _with_patience(spec, options.patience)
@@ -245,9 +257,9 @@ def plan_length(
 
 def with_warmup_for(spec: RunSpec, steps: int) -> RunSpec:
     """Return ``spec`` with ``steps`` steps, and a warm-up that leaves most of them. Raises SpecError if too many."""
-    if steps > STEPS_MAX:
+    if steps > (steps_max := PRIVATE_STEPS_MAX if spec.privacy else STEPS_MAX):
         raise SpecError(
-            f"this run would have more than {STEPS_MAX:,} steps",
+            f"this run would have more than {steps_max:,} steps",
             why="that is the limit of train.steps",
             fix="ask for a shorter run, and extend it later: gossamer train continue more.toml",
         )

@@ -8,6 +8,7 @@ from pathlib import Path
 
 import msgspec
 
+from gossamer.common.errors import UsageError
 from gossamer.node.home.config import NodeConfig
 from gossamer.node.planning.data_files import (
     DataSummary,
@@ -30,6 +31,12 @@ from gossamer.node.planning.mixture import with_mixture
 from gossamer.node.planning.model_sizes import faster_model
 from gossamer.node.planning.plan import DataFacts, RunPlan
 from gossamer.node.planning.pretraining import fit_pretraining, teaching_facts
+from gossamer.node.planning.private_run import (
+    draft_private_run,
+    not_records,
+    with_privacy_facts,
+    with_private_length,
+)
 from gossamer.node.planning.request import STEPS_MAX, RunRequest, with_traffic_budget
 from gossamer.node.planning.shared_data import DataToShare
 from gossamer.node.planning.shared_machine import check_room
@@ -57,6 +64,8 @@ def plan_run(request: RunRequest, config: NodeConfig, doing: Doing) -> RunPlan:
 
 
 def _plan_job(request: RunRequest, config: NodeConfig, doing: Doing) -> RunPlan:
+    if request.epsilon:
+        return _plan_private(with_private_length(request), config, doing)
     # A model often is too large to train whole, which the user should learn before any data is downloaded.
     model = inspect_requested_model(request, config) if request.asks_for_all_weights else None
     to_share = DataToShare.of(request.data) if request.share_data else None
@@ -85,6 +94,23 @@ def _plan_job(request: RunRequest, config: NodeConfig, doing: Doing) -> RunPlan:
         plan = plan_model(tune, request, location, data, config, doing)
         plan = replace(plan, warnings=text_warnings(plan.spec, tune.model.pretrained, data))
     return replace(plan, data=DataFacts(data.source, data.description) if data else None)
+
+
+def _plan_private(request: RunRequest, config: NodeConfig, doing: Doing) -> RunPlan:
+    if request.model is None or request.data is None:
+        raise UsageError("--epsilon needs a pretrained model and your records: --model NAME --data PATH")
+    location = locate_data(request.data, config, may_shard=False)
+    data = inspect_location(location, request.data)
+    if data.source != "jsonl":
+        raise not_records()
+    tune = draft_private_run(request, inspect_requested_model(request, config), location, config)
+    tune.check(data)
+    if request.testnet_nodes:
+        check_room(request.testnet_nodes, config, tune.spec, tune.work)
+    plan = _plan_fine_tune(tune, request, location, data, config, doing)
+    warnings = text_warnings(plan.spec, tune.model.pretrained, data)
+    plan = replace(plan, data=DataFacts(data.source, data.description), warnings=warnings)
+    return with_privacy_facts(plan, request, location, tune.model.pretrained)
 
 
 def _builtin_length(

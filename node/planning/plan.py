@@ -58,6 +58,17 @@ class TeachingFacts:
     has_chat_template: bool
 
 
+@dataclass(frozen=True, slots=True, kw_only=True)
+class PrivacyFacts:
+    """How the founder would train with differential privacy. Other members derive their own values."""
+
+    records: int
+    delta: float
+    noise: float
+    spent_before: float
+    """The epsilon that earlier runs have spent on the records."""
+
+
 @dataclass(frozen=True, slots=True)
 class RunPlan:
     length: Length
@@ -69,6 +80,7 @@ class RunPlan:
     faster: FasterModel | None = None
     """A suggestion for a run from scratch that would take very long."""
     teaching: TeachingFacts | None = None
+    privacy: PrivacyFacts | None = None
     warnings: list[PlanWarning] = field(default_factory=list)
 
     @property

@@ -86,6 +86,10 @@ class RunRequest:
     learning_rate: float | None = None
     traffic: int | None = None
     """The run's traffic budget in bytes, or 0 for none. None selects the default."""
+    epsilon: float | None = None
+    """Trains with differential privacy."""
+    ledger: Path | None = None
+    """The folder with what this machine's data has spent of its privacy budget."""
     one_byte: bool = False
     public: bool = False
     stewards: tuple[str, ...] = ()
@@ -107,6 +111,8 @@ class RunRequest:
         for flag, value in tuning.items():
             if value and self.model is None:
                 raise UsageError(f"{flag} needs a pretrained model: name one with --model")
+        if self.epsilon:
+            self._check_privacy()
         if self.mix.paths and not (self.model and self.share_data):
             raise UsageError("--mix needs --model and --share-data: all members train on the same mixture")
         if self.stewards and not self.public:
@@ -117,6 +123,20 @@ class RunRequest:
             self._check_all_weights()
         if self.one_byte:
             self._check_one_byte()
+
+    def _check_privacy(self) -> None:
+        conflicts = {
+            "--share-data": (self.share_data, "gives the records to all members"),
+            "--full": (self.full, "trains all weights, and private training needs adapters"),
+            "--from-scratch": (self.from_scratch, "trains all weights, and private training needs adapters"),
+            "--one-byte": (self.one_byte, "sends gradients without noise"),
+            "--patience": (self.length.patience, "reveals the loss on held-out records"),
+            "--for": (self.length.time_s, "derives the run's steps from the lengths of your records"),
+            "--public": (self.public, "checks strangers by their updates' directions, which the noise hides"),
+        }
+        for flag, (is_given, reason) in conflicts.items():
+            if is_given:
+                raise UsageError(f"{flag} cannot be combined with --epsilon, because it {reason}")
 
     def _check_one_byte(self) -> None:
         if self.public:

@@ -91,6 +91,7 @@ def given_options(request: RunRequest) -> dict[str, str]:
         "--learning-rate": request.learning_rate,
         "--full": "" if request.full else None,
         "--one-byte": "" if request.one_byte else None,
+        "--epsilon": request.epsilon,
         "--sized-for": request.sized_for,
         "--mix": [(fixed_path(path), share) for path, share in zip(mix.paths, mix.shares, strict=True)]
         or None,
@@ -136,6 +137,17 @@ def similar_run(home: Home, request: RunRequest) -> str | None:
     """Return the name of the newest spec with the model and the data of ``request``."""
     note = _Note.of(request)
     return next((file.stem for file, earlier in _written(home) if earlier.has_task_of(note)), None)
+
+
+def private_run_on(home: Home, request: RunRequest) -> str | None:
+    """Return the name of the newest spec with differential privacy and the data of ``request``."""
+    note = _Note.of(request)
+    for file, earlier in _written(home):
+        if "--epsilon" in earlier.options and msgspec.structs.replace(earlier, model=note.model).has_task_of(
+            note
+        ):
+            return file.stem
+    return None
 
 
 def run_without_data(home: Home, request: RunRequest) -> str | None:

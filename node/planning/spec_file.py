@@ -31,6 +31,7 @@ ALWAYS_WRITTEN = {
     "data": ("source",),
     "optimizer": ("kind", "learning_rate", "warmup_steps"),
     "train": ("steps", "batch"),
+    "privacy": ("epsilon", "clip_norm"),
     "one_byte": ("step_size", "probes"),
 }
 """Other keys are written only if they differ from the recipe's defaults."""
@@ -68,6 +69,11 @@ ABOUT_ONE_BYTE = {
     "model.lora": "Each adapter has rank x rank trained values. A higher rank learns more, but needs more traffic.",
     "one_byte": "Members send one-byte probes instead of merging. step_size is calibrated, so it suits any model.\n"
     "# probes: the most that a member sends per step. Start the run with --private, and only with people you trust.",
+}
+ABOUT_PRIVACY = {
+    "model.lora": "Only the LoRA adapters are trained, merged and sent.",
+    "train": "The length of the schedule in local steps. A step samples `batch` records on average.",
+    "privacy": "Differential privacy. epsilon: the most that a member's records spend, including earlier runs.",
 }
 ABOUT_MLP = "A multi-layer perceptron. Every member holds the full model."
 ABOUT_DIRECTORY = "A Hugging Face model in a local directory. Start the run with --base DIRECTORY."
@@ -167,6 +173,8 @@ def _section_comments(spec: RunSpec) -> dict[str, str]:
             about["optimizer"] = ABOUT["optimizer"]
         if not spec.model.name:
             about["model"] = ABOUT_DIRECTORY
+    if spec.privacy:
+        about |= ABOUT_PRIVACY
     return about | ABOUT_ONE_BYTE if spec.one_byte else about
 
 

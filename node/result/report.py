@@ -7,6 +7,7 @@ from gossamer.node.history.run_history import MEMBERS_LISTED_MAX, RunHistory
 from gossamer.node.result.comparison import Comparison
 from gossamer.node.shared_data.data_text import forgetting_remedy, share_text
 from gossamer.node.status import MemberPart, RunResult, SourceResult
+from gossamer.training.privacy.spent import epsilon_text
 from gossamer.training.spec.models import CustomSpec, GptSpec, HuggingFaceSpec, MlpSpec
 from gossamer.training.spec.run_spec import RunSpec
 
@@ -47,11 +48,23 @@ def run_result(
         loss_text=_loss_text(losses, unit),
         members_text=_members_text(members, history, unit, own),
         alone_text=f"{own} alone would have needed {about} {rough_duration(alone_s)} of training for the same"
-        f" number of {unit}s; its own part took about {rough_duration(trained_s)}"
+        f" number of {'record' if spec.privacy else unit}s; its own part took about {rough_duration(trained_s)}"
         if alone_s and trained_s
         else "",
         forgetting_text=_forgetting_text(spec, losses),
+        privacy_text=_privacy_text(spec, members, history, own),
     )
+
+
+def _privacy_text(spec: RunSpec, members: list[MemberPart], history: RunHistory, own: str) -> str:
+    if not (spec.privacy and members):
+        return ""
+    spent = ", ".join(
+        f"{own if each.peer == history.own_peer else each.label}"
+        f" {'unknown' if each.epsilon is None else epsilon_text(each.epsilon)}"
+        for each in members[:MEMBERS_LISTED_MAX]
+    )
+    return f"epsilon spent, of at most {spec.privacy.epsilon:g}: {spent}"
 
 
 def _sources(spec: RunSpec, losses: Comparison) -> list[SourceResult]:
@@ -135,7 +148,11 @@ def _parts(history: RunHistory) -> list[MemberPart]:
         shares = {peer: count / total for peer, count in tokens.items()}
     return [
         MemberPart(
-            peer=peer, label=history.label(peer), tokens=_merged_tokens(history, peer), share=shares[peer]
+            peer=peer,
+            label=history.label(peer),
+            epsilon=history.epsilon_of(peer),
+            tokens=_merged_tokens(history, peer),
+            share=shares[peer],
         )
         for peer in sorted(shares, key=lambda peer: (peer != history.own_peer, -shares[peer], peer))
     ]

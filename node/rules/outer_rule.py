@@ -47,6 +47,7 @@ class OuterRule:
         limits = AMONG_STRANGERS if self.weighting.earned else AMONG_FRIENDS
         # Streaks count rotations, but each shard's merge judges a member anew.
         limits = replace(limits, probation=limits.probation / self.spec.model_shards)
+        limits = replace(limits, judges_directions=not self.spec.privacy)
         if holds_buffers:
             return RobustRule(compares=False, correction=None, limits=limits)
         return RobustRule(

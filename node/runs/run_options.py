@@ -25,7 +25,7 @@ OPTIONS_FILE = "options.json"
 FILE_BYTES_MAX = 1 << 20
 REMEMBERED = (
     *("data_path", "columns", "part", "device", "threads", "forward_only", "display_name", "train", "hours"),
-    *("listen", "public", "relays", "allow", "lan", "dht", "metrics_listen"),
+    *("listen", "public", "relays", "allow", "lan", "dht", "metrics_listen", "epsilon"),
 )
 """``base_path`` and ``wait_for`` matter only until a run has begun."""
 

@@ -15,7 +15,7 @@ from gossamer.gossip.merge.messages import CommittedRecord
 from gossamer.gossip.merge.rules.record import rate_factor
 from gossamer.node.curve.history import CURVE_FILE, Curve
 from gossamer.node.curve.outcome import OUTCOME_FILE, Outcome
-from gossamer.node.history.run_history import RunHistory, read_history
+from gossamer.node.history.run_history import KnownMember, RunHistory, read_history
 from gossamer.node.home.disk import LocalDisk
 from gossamer.node.home.folder import Home
 from gossamer.node.result.comparison import Comparison
@@ -25,6 +25,7 @@ from gossamer.node.runs.past_runs import PastRun
 from gossamer.node.state.checkpoints import Checkpoint
 from gossamer.node.state.persistent_state import STATE_FILE, NodeState
 from gossamer.node.status import RunResult
+from gossamer.training.privacy.ledger import Ledger
 from gossamer.training.spec.schedules import Schedule
 
 
@@ -41,7 +42,10 @@ class StoredRun(PastRun):
 
     @classmethod
     async def open(cls, home: Home, run: PastRun) -> StoredRun:
-        return await cls.read(LocalDisk(home.run_folder(run.id)), run)
+        stored = await cls.read(LocalDisk(home.run_folder(run.id)), run)
+        if spent := Ledger(home.privacy_folder).spent(run.id):  # After a crash, the history is older.
+            stored.history.members.setdefault(stored.history.own_peer, KnownMember()).epsilon = spent.epsilon
+        return stored
 
     @classmethod
     async def read(cls, disk: Disk, run: PastRun) -> StoredRun:

@@ -33,7 +33,7 @@ from gossamer.node.trainer.other_ranks import Load, Loaded, raise_failure
 from gossamer.node.trainer.protocol import Prepare
 from gossamer.node.trainer.resumed_plan import plan_resuming
 from gossamer.training.data.files.remote import with_retries
-from gossamer.training.data.loading.location import DataLocation
+from gossamer.training.data.loading.location import DataLocation, PrivacyAccount
 from gossamer.training.data.loading.user_data import UserData
 from gossamer.training.data.parsing.columns import Columns
 from gossamer.training.data.read_report import ReadReport
@@ -85,7 +85,7 @@ class TrainerBuilder:
         self._pretrained: Pretrained | None = None
         self._plan: MemoryPlan | None = None
         device = setup.config.device
-        if self.spec.one_byte:  # Only steps of the optimizer can be divided among several devices.
+        if self.spec.one_byte or self.spec.privacy:  # Only ordinary steps are divided among several devices.
             device = str(resolve_device(device))
         self._team = DeviceTeam(device, self.spec.train)
 
@@ -176,7 +176,9 @@ def build_trainer(
         set_activity("loading the model")
         trainer = kind(spec, task, plan, run=run_id(spec), peer=peer)
     work = workload_of(spec, pretrained.config if pretrained else None)
-    may_compile = not spec.one_byte  # The self-test of compiled code needs the gradient of all adapters.
+    may_compile = not (
+        spec.one_byte or spec.privacy
+    )  # The self-test needs the plain gradient of all adapters.
     if (
         may_compile
         and plan
@@ -264,6 +266,7 @@ def data_location(data_folder: Path, config: NodeConfig, spec: RunSpec) -> DataL
             exclude=data_folder,
             columns=Columns.parse(config.columns),
             plain_completions=config.plain_completions,
+            privacy=PrivacyAccount(Home.at(data_folder).privacy_folder, config.epsilon),
         ),
         spec,
     )

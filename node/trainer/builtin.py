@@ -152,6 +152,7 @@ class TrainerServer:
             reading=self.trainer.reading(),
             is_within_step=self.trainer.is_within_step,
             last_update=self.trainer.last_update,
+            privacy=self.trainer.privacy,
             left_out=reader.left_out() if reader else "",
         )
 
@@ -265,7 +266,13 @@ class TrainerServer:
             model = msgspec.structs.replace(model, device=f"{self._builder.ranks} x {trainer.device.type}")
         forward_only = isinstance(trainer, SubspaceTrainer) and trainer.forward_only
         return protocol.Built(
-            trainer.layout, model, facts, self._builder.base_precision, forward_only, self._builder.gpus
+            trainer.layout,
+            model,
+            facts,
+            self._builder.base_precision,
+            forward_only,
+            self._builder.gpus,
+            trainer.privacy,
         )
 
     def _moved(self) -> protocol.Progress:

@@ -25,7 +25,8 @@ class Evaluator:
 
     @property
     def measures(self) -> Collection[MeasuredLoss]:
-        return self.wanted if self.trainer.has_held_out_data else ()
+        """With differential privacy, a node measures nothing by itself, so no vote or message can depend on a loss."""
+        return self.wanted if self.trainer.has_held_out_data and not self.trainer.spec.privacy else ()
 
     async def loss(self, values: Tensor | None = None, *, bytes_max: int | None = None) -> float:
         """Return the loss on all held-out data, or on about ``bytes_max`` of it."""

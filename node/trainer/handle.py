@@ -31,6 +31,7 @@ from gossamer.training.data.sharing import SharedReader
 from gossamer.training.inner.learner import NO_STEPS, SliceReport, Snapshot, WeightsUnavailable, check_values
 from gossamer.training.layout import ParameterLayout
 from gossamer.training.pooled_tensors import pooled_empty
+from gossamer.training.privacy.spent import PrivacySpent
 from gossamer.training.spec.run_spec import RunSpec
 
 T = TypeVar("T")
@@ -49,6 +50,8 @@ class TrainerHandle(abc.ABC):
     """Identifies the latest trainer's held-out data."""
     base_precision = ""
     """The dtype in which the latest trainer holds the frozen base model, if there is one."""
+    privacy: PrivacySpent | None = None
+    """What the member has spent, in a run with differential privacy."""
     is_within_step = False
     """True if the last report came from the middle of a long step, and had no completed steps."""
     is_released = False
@@ -71,6 +74,10 @@ class TrainerHandle(abc.ABC):
         self._buffer = BufferState(layout.total)
         self._posted: Call | None = None
         self._limit = 0
+
+    @property
+    def has_spent_budget(self) -> bool:
+        return self.privacy is not None and self.privacy.is_exhausted
 
     async def between_steps(self, work: Callable[[], T]) -> T:
         return await self._compute.run(work, worker="train", cost_s=self.costs.copy_s)
@@ -282,6 +289,7 @@ class TrainerHandle(abc.ABC):
         progress: Progress = call.result(Progress)
         self.step = max(self.step, progress.step)
         self.idle_steps = progress.idle_steps
+        self.privacy = progress.privacy or self.privacy
         self.tokens = max(self.tokens, call.wait()[0].tokens)
         self.is_within_step = progress.is_within_step and not progress.steps
         return progress

@@ -20,6 +20,7 @@ from gossamer.node.status import NodeStatus
 from gossamer.training.data.sharing import Holder, ReadingState, SharedReader
 from gossamer.training.inner.learner import UpdateReport
 from gossamer.training.layout import ParameterLayout
+from gossamer.training.privacy.spent import PrivacySpent
 
 VERSION = 1
 """A program and a node may come from different installations. They must agree on this number."""
@@ -117,6 +118,7 @@ class Progress(msgspec.Struct, frozen=True):
     is_within_step: bool = False
     """True if the built-in trainer has begun a step that it has yet to complete."""
     last_update: UpdateReport | None = None
+    privacy: PrivacySpent | None = None
 
 
 # --- commands for the built-in trainer --------------------------------------------------------------------------------
@@ -177,6 +179,7 @@ class Built(msgspec.Struct, frozen=True):
     forward_only: bool = False
     gpus: tuple[str, ...] = ()
     """The GPUs in use, as their drivers name them."""
+    privacy: PrivacySpent | None = None
 
 
 class Peek(Message, frozen=True):

@@ -31,6 +31,8 @@ from gossamer.node.weights.supervisor import supervise
 
 SLICE_S = 0.1
 """Target duration of a slice of inner steps, which bounds how long reads and writes of the weights wait."""
+IDLE_STEPS_PER_S = 1.0
+"""The speed of a node that has no privacy budget left when it starts."""
 CATCH_UP_POLL_S, COMPANY_POLL_S = 0.25, 2.0
 STALL_REPORTED_S, STALL_REPORTED_STEPS = 300.0, 20
 """A shorter pause, as for validation, is normal."""
@@ -97,7 +99,7 @@ class BuiltinDriver:
                 case Train(steps_max=steps_max) if not is_over:
                     self._node.phase = Phase.TRAINING
                     slice_steps = await train_slice(self._mode, slice_steps, steps_max)
-                case AwaitFinalMerge() if not is_over and self._mode.pace.keeps_training():
+                case AwaitFinalMerge() if not is_over and self._keeps_training():
                     # Merges without this node's progress would forget its data.
                     self._node.phase = Phase.TRAINING
                     slice_steps = await train_slice(self._mode, slice_steps, slice_steps)
@@ -111,6 +113,9 @@ class BuiltinDriver:
                     await self._trainer.pause()
                     if not await self._mode.measure_result():
                         await self._node.changed.wait()
+
+    def _keeps_training(self) -> bool:
+        return self._mode.pace.keeps_training() and not self._trainer.has_spent_budget
 
     async def _pause(self) -> None:
         """End the trainer after a checkpoint, and wait until the supervisor has started the next one."""
@@ -210,6 +215,11 @@ class BuiltinDriver:
         return "paused" if is_paused(beat) else None
 
     def learning_problem(self) -> str:
+        if (privacy := self._trainer.privacy) and privacy.is_exhausted and not privacy.steps:
+            return (
+                f"earlier runs have used up the budget of this data ({privacy.text}), so this node only follows the"
+                " merges. If the run allows a higher total, accept it: gossamer run --epsilon NUMBER"
+            )
         if (last := self._mode.merges.last) is not None:
             merged = merged_problem(self._node.spec, last.loss_merged, self._mode.merges.loss_at_start)
             if merged:
@@ -342,19 +352,20 @@ async def train_slice(mode: WeightsMode, steps: int, steps_max: int) -> int:
 
 
 async def _take_steps(mode: WeightsMode, steps: int, steps_max: int) -> int:
-    """Take about ``steps`` steps and return their number. A node with little data skips most of them."""
+    """Take about ``steps`` steps and return their number. A node with little data skips most of them.
+
+    One whose privacy budget is spent skips all, so the run ends even if no member has any budget left.
+    """
     began_s, node = trio.current_time(), mode.node
+    if isinstance(mode.trainer, BuiltinHandle) and mode.trainer.has_spent_budget:
+        node.steps_per_s = node.steps_per_s or IDLE_STEPS_PER_S
+        return await _skip_steps(mode, mode.trainer, steps)
     if mode.sharing and isinstance(mode.trainer, BuiltinHandle):
         mode.sharing.rebalance()
         must_train = mode.trainer.is_within_step or not node.steps_per_s
         may_skip = not (must_train or mode.pace.shares.is_behind(mode.sharing.digest))
         if may_skip and (skipped := mode.sharing.skip(steps)):
-            await mode.trainer.skip_steps(skipped)
-            with trio.move_on_at(began_s + skipped / node.steps_per_s):
-                await node.pause.wait_wanted()
-            node.stepped_s = trio.current_time()
-            mode.recorder.trained(node.stepped_s - began_s)
-            return skipped
+            return await _skip_steps(mode, mode.trainer, skipped)
         if mode.sharing.step_share < 1:
             steps = steps_max = 1
     report = await mode.trainer.advance(steps, steps_max)
@@ -363,3 +374,14 @@ async def _take_steps(mode: WeightsMode, steps: int, steps_max: int) -> int:
         node.record_steps(report.steps, report.tokens, report.loss, elapsed_s)
         mode.recorder.trained(elapsed_s)
     return report.steps
+
+
+async def _skip_steps(mode: WeightsMode, trainer: BuiltinHandle, steps: int) -> int:
+    """Let ``steps`` pass at the node's usual speed, so that the schedule is unaffected."""
+    began_s, node = trio.current_time(), mode.node
+    await trainer.skip_steps(steps)
+    with trio.move_on_at(began_s + steps / node.steps_per_s):
+        await node.pause.wait_wanted()
+    node.stepped_s = trio.current_time()
+    mode.recorder.trained(node.stepped_s - began_s)
+    return steps

@@ -12,7 +12,7 @@ from gossamer.training.devices import pinning
 from gossamer.training.one_byte.calibration import calibrate
 from gossamer.training.one_byte.subspace import Subspace
 from gossamer.training.one_byte.subspace_trainer import SubspaceTrainer
-from gossamer.training.spec.defaults import fine_tuning_run
+from gossamer.training.spec.defaults import adapters_of_rank, fine_tuning_run, private_run
 from gossamer.training.spec.models import HuggingFaceSpec, LoraSpec
 from tests.cuda.members import host_waits, member_of
 
@@ -76,6 +76,18 @@ def test_streamed_layers(card, tmp_path, source, monkeypatch):
     member = member_of(fine_tuning(), config, tmp_path, base_streaming=source)
     member.train_and_merge()
     assert member.plan.stream_from == source
+
+
+def test_differential_privacy(card, tmp_path, log_entries):
+    """Comparisons hold on this device, so the probe of the records' gradients passes."""
+    spec = private_run("cuda", model=HuggingFaceSpec(context=1024, lora=adapters_of_rank(8)), epsilon=8.0)
+    spec = replace(spec, train=replace(spec.train, batch=24, steps=30))
+    member = member_of(spec, MODELS["Qwen3-0.6B"], tmp_path)
+    log_entries[:] = [entry for entry in log_entries if "shortened" not in entry.get("why", "")]
+    member.train_and_merge()
+    assert member.plan.autocast == ("bf16" if card.capability >= 80 else None)
+    assert member.trainer._objective._gradients.rows_max > 1
+    assert member.trainer.privacy.steps == 2
 
 
 def test_one_byte_mode(tmp_path):

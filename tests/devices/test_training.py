@@ -11,6 +11,7 @@ from gossamer.training.inner.trainer import Trainer
 from gossamer.training.models.forward.packed_inputs import packs_documents
 from gossamer.training.spec.run_spec import parse_run_spec, run_id
 from tests.devices.runs import relative_error, whitened
+from tests.training.private_runs import PrivateRun
 
 GPT = """
 name = "gpt"
@@ -106,3 +107,11 @@ def test_one_thread_loads_the_model(stand_in, lora_run):
     stand_in.threads.clear()
     lora_run.trainer("standin", base_dtype="bf16")
     assert len(stand_in.threads) == 1
+
+
+def test_private_steps_are_those_of_the_cpu(accelerator, tmp_path):
+    run = PrivateRun.of(tmp_path / "base").with_values("train", precision="fp32")
+    trainers = (
+        run.trainer(tmp_path / name, device=device) for name, device in (("a", accelerator), ("b", "cpu"))
+    )
+    assert_same_progress(*trainers, tolerance=1e-2)

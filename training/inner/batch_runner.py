@@ -81,10 +81,19 @@ class BatchRunner:
         self.within_memory(partial(use_fast_paths, self._model, self._precision))
         self.within_memory(self._check_streaming)
 
-    def split(self, batches: Iterable[Batch]) -> list[list[Batch]]:
-        """Return the micro-batches in the smallest groups that ``train`` can take without losing speed."""
+    def split(
+        self, batches: Iterable[Batch], rows_per_sequence: Callable[[Batch], int] = lambda _: 1
+    ) -> list[list[Batch]]:
+        """Return the micro-batches in the smallest groups that ``train`` can take without losing speed.
+
+        ``rows_per_sequence`` says how many of a batch's rows need the memory of one whole sequence.
+        """
         self.has_changed = False
-        parts = (part for batch in batches for part in micro_batches(batch, self.rows))
+        parts = (
+            part
+            for batch in batches
+            for part in micro_batches(batch, self.rows and self.rows * rows_per_sequence(batch))
+        )
         return list(_passes_of(parts, self._pass_rows if self.is_streaming else 1))
 
     def train(self, batches: Iterable[Batch], work: Callable[[Batch], T]) -> list[T]:
@@ -93,6 +102,12 @@ class BatchRunner:
         results = self._run(batches, self.rows, work, self._precision.autocast)
         self._check_base_files()
         return results
+
+    def train_whole(self, batch: Batch, work: Callable[[Batch], object]) -> None:
+        """Like ``train``, but never split ``batch``."""
+        self._check_base_files()
+        self._run([batch], None, work, self._precision.autocast)
+        self._check_base_files()
 
     def evaluate(
         self, weights: dict[str, Tensor], batches: Iterable[Batch], work: Callable[[Batch], T]

@@ -26,7 +26,8 @@ from gossamer.training.spec.models import HuggingFaceSpec
 from gossamer.training.spec.run_spec import RunSpec
 from gossamer.training.tokens.dataset import PackedSequences
 from gossamer.training.tokens.general_tokens import GeneralTokens
-from gossamer.training.tokens.member_tokens import TokenRequest
+from gossamer.training.tokens.member_tokens import open_tokens
+from gossamer.training.tokens.private_records import PublicCount
 from gossamer.training.tokens.tokenization import ModelEncoder
 
 EVALUATION_LOGITS = 1 << 25
@@ -69,7 +70,7 @@ class LanguageTask(TunedModel):
         with contextlib.closing(
             ModelEncoder(pretrained, plain_completions=location.plain_completions)
         ) as encoder:
-            tokens = TokenRequest.of(spec, location, part, seed).open(source_of(spec.data), encoder)
+            tokens = open_tokens(spec, location, encoder, part=part, seed=seed)
             data = tokens.sample
             style = encoder.style_of(_sampled_documents(tokens.sequences)) if data.has_chats else None
             general = GeneralTokens(encoder, model.context) if spec.measures_forgetting else None
@@ -93,6 +94,11 @@ class LanguageTask(TunedModel):
         self.held_out_bytes = tokens.held_out.held_out_bytes
         self.held_out_digest = tokens.held_out.held_out_digest
         self._batches = tokens.sequences
+        self.private_records = tokens.private
+        self.privacy_account = location.privacy
+        self.sequences: Sequences = (
+            PublicCount(tokens.private.public_count, seed) if tokens.private else tokens.sequences
+        )
         self._mixed_held_out = tokens.mixed_held_out
         self._general = general
         self._held_out = tokens.held_out.held_out
@@ -103,12 +109,17 @@ class LanguageTask(TunedModel):
     def batch(self, number: int) -> Batch:
         return self._tensors(self._batches.at(number))
 
-    @property
-    def sequences(self) -> Sequences:
-        return self._batches
-
     def batch_of(self, numbers: Integers) -> Batch:
         return self._tensors(self._batches.select(numbers))
+
+    def records_of(self, numbers: Integers) -> Batch:
+        """Return private records, one in each row, padded only to the longest. Its last token is no input."""
+        assert self.private_records is not None
+        longest = int(self.private_records.lengths[numbers].max()) - 1
+        width = longest + -longest % shape_multiple(self.device)
+        rows: list[Any] = [np.ascontiguousarray(each[:, :width]) for each in self._batches.select(numbers)]
+        inputs, targets = self._tensors(PackedSequences(*rows))
+        return inputs._replace(positions=None), targets
 
     def held_out(self, bytes_max: int | None) -> Iterator[Batch]:
         batches = self._held_out(context=self.spec.context, rows=self._evaluated_rows)

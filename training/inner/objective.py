@@ -2,35 +2,58 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+from functools import partial
 from typing import Protocol
 
+import torch
 from torch import Tensor, nn
 
-from gossamer.training.data.batches.windows import Batch
-from gossamer.training.inner.compilation import Compilation
+from gossamer.training.data.batches.windows import IGNORE_INDEX, Batch
+from gossamer.training.inner.batch_runner import BatchRunner
 from gossamer.training.inner.loss import accumulate_gradient
 from gossamer.training.inner.open_step import OpenStep
 from gossamer.training.inner.precision import MixedPrecision
 
 
 class Objective(Protocol):
-    def backward(self, batch: Batch, divisor: Tensor) -> Tensor:
-        """Add a micro-batch to the gradient, and return its summed loss. This calls the model exactly once."""
+    reports_loss: bool
+
+    def count(self, batches: Sequence[Batch]) -> Tensor:
+        """Return the counts whose sum a step adds to the member's weight in merges."""
+
+    def split(self, batches: Sequence[Batch]) -> list[list[Batch]]:
+        """Return micro-batches that fit into memory, in the groups to pass to ``accumulate``."""
+
+    def accumulate(self, gradient: Tensor, batches: Sequence[Batch], step: OpenStep) -> list[Tensor]:
+        """Add some micro-batches of ``step`` to the flat ``gradient``, and return their summed losses."""
 
     def finish(self, gradient: Tensor, step: OpenStep) -> Tensor:
-        """Complete the flat ``gradient`` after the last micro-batch, and return the summed loss to report."""
+        """Complete ``gradient`` after the last micro-batch, and return the summed loss."""
 
 
 class MeanLoss:
-    """The cross-entropy, averaged over all targets of a step."""
+    """The cross-entropy, averaged over all targets of a step. The parameters' gradients are views of the flat one."""
 
-    def __init__(self, model: nn.Module, precision: MixedPrecision, compilation: Compilation) -> None:
+    reports_loss = True
+
+    def __init__(self, model: nn.Module, runner: BatchRunner, precision: MixedPrecision) -> None:
         self._model = model
+        self._runner = runner
         self._precision = precision
-        self._compilation = compilation
+
+    def count(self, batches: Sequence[Batch]) -> Tensor:
+        return torch.stack([(targets != IGNORE_INDEX).sum() for _, targets in batches])
+
+    def split(self, batches: Sequence[Batch]) -> list[list[Batch]]:
+        return self._runner.split(batches)
+
+    def accumulate(self, gradient: Tensor, batches: Sequence[Batch], step: OpenStep) -> list[Tensor]:
+        return self._runner.train(batches, partial(self.backward, divisor=step.divisor))
 
     def backward(self, batch: Batch, divisor: Tensor) -> Tensor:
-        loss_of = self._compilation.summed_loss
+        """Accumulate the gradient of the summed loss divided by ``divisor``, and return the undivided loss."""
+        loss_of = self._runner.compilation.summed_loss
         return accumulate_gradient(self._model, loss_of, batch, self._precision, divisor)
 
     def finish(self, gradient: Tensor, step: OpenStep) -> Tensor:

@@ -25,7 +25,7 @@ class OpenUpdate:
 class OpenStep:
     batches: Sequence[Batch]
     target_counts: Tensor
-    """The number of targets in each batch."""
+    """The number of targets in each batch, or whatever else the objective counts."""
     reading: ReadingState | None
     """The place in the data before the step."""
     rate: float

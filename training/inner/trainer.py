@@ -15,6 +15,7 @@ from __future__ import annotations
 
 import gc
 import math
+import os
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
@@ -32,7 +33,7 @@ from gossamer.common.buffers import Data
 from gossamer.common.errors import GossamerError
 from gossamer.common.out_of_memory import explain_out_of_memory, is_out_of_memory
 from gossamer.common.size_policy import SizePolicy
-from gossamer.training.data.batches.windows import IGNORE_INDEX, Batch
+from gossamer.training.data.batches.windows import Batch
 from gossamer.training.data.sharing import ReadingState, SharedReader
 from gossamer.training.devices.allocator import trim_cache
 from gossamer.training.devices.capabilities import gpu_multiplies_bf16
@@ -44,6 +45,7 @@ from gossamer.training.inner.document_losses import DocumentLosses, HeldOutScore
 from gossamer.training.inner.dropped_steps import DroppedSteps
 from gossamer.training.inner.evaluation import held_out_accuracy, held_out_loss, held_out_sample
 from gossamer.training.inner.execution import micro_batches, rows_in
+from gossamer.training.inner.language_task import LanguageTask
 from gossamer.training.inner.lazy_copy import COPY_BLOCK, PendingCopies
 from gossamer.training.inner.learner import HeldOutSample, SliceReport, Snapshot, UpdateReport, check_values
 from gossamer.training.inner.loss import logit_chunks, summed_loss
@@ -52,6 +54,7 @@ from gossamer.training.inner.objective import MeanLoss, Objective
 from gossamer.training.inner.open_step import OpenStep, OpenUpdate
 from gossamer.training.inner.optimizers import build_optimizer, forget_momentum, rate_in_run, step_in_parts
 from gossamer.training.inner.precision import HALF_DTYPES, SCALE_MAX, SCALE_MIN, MixedPrecision
+from gossamer.training.inner.private.dp_sgd import DpSgd, open_budget
 from gossamer.training.inner.rate_rules import (
     UNSCALED,
     ModelScale,
@@ -69,6 +72,8 @@ from gossamer.training.models.tuning.tuned_checkpoint import decoder_keys
 from gossamer.training.models.tuning.tuned_model import TunedModel
 from gossamer.training.outer.swarm_scaling import scaled_rate
 from gossamer.training.pooled_tensors import pooled_empty
+from gossamer.training.privacy.randomness import Entropy
+from gossamer.training.privacy.spent import PrivacySpent
 from gossamer.training.serialization import read_safetensors, safetensors_parts
 from gossamer.training.spec.models import HuggingFaceSpec
 from gossamer.training.spec.run_spec import RunSpec
@@ -110,11 +115,19 @@ class Trainer:
     """The production ``Learner``. ``step`` and ``tokens`` count from the start of the run."""
 
     def __init__(
-        self, spec: RunSpec, task: Task, plan: MemoryPlan | None = None, *, run: bytes, peer: str
+        self,
+        spec: RunSpec,
+        task: Task,
+        plan: MemoryPlan | None = None,
+        *,
+        run: bytes,
+        peer: str,
+        entropy: Entropy = os.urandom,
     ) -> None:
-        """Train on the task's device. Raises StreamingError or DeviceError.
+        """Train on the task's device. Raises StreamingError, DeviceError or LedgerError.
 
         Without a ``plan``, batches are processed whole and without fast paths, in bf16 on a GPU that has it.
+        Only a run with differential privacy uses ``entropy``.
         """
         self.spec = spec
         self.device = task.device
@@ -157,14 +170,24 @@ class Trainer:
             self._model, self.precision, plan, batch=self._steps.batch, accumulate=self._steps.batches
         )
         self.compilation = self._runner.compilation
-        self._objective: Objective = MeanLoss(self._model, self.precision, self.compilation)
         if autocast == "fp16":
             self._runner.within_memory(self._check_fp16_range)
         self._runner.check_device(task.batch_tokens)
         if self.device.type not in ("cpu", "meta"):
             self._runner.within_memory(partial(check_optimizer, spec.optimizer, self.device))
-        if plan and plan.fast_paths and isinstance(spec.model, HuggingFaceSpec):
+        # The fused layers bypass the adapters' modules, where DP-SGD separates the records' gradients.
+        if plan and plan.fast_paths and isinstance(spec.model, HuggingFaceSpec) and not spec.privacy:
             self._runner.use_fast_paths()
+        self._objective: Objective = self._objective_of_run(entropy)
+
+    def _objective_of_run(self, entropy: Entropy) -> Objective:
+        if not self.spec.privacy:
+            return MeanLoss(self._model, self._runner, self.precision)
+        assert isinstance(self.task, LanguageTask)
+        budget = open_budget(self.spec, self.task, self._run)
+        return DpSgd(
+            self.spec, self.task, self.layout, self._runner, self.precision, budget=budget, entropy=entropy
+        )
 
     @classmethod
     def build(
@@ -179,6 +202,7 @@ class Trainer:
         plan: MemoryPlan | None = None,
         pretrained: Pretrained | None = None,
         folder: Path | None = None,
+        entropy: Entropy = os.urandom,
     ) -> Self:
         """Build a task with ``member_task``, and its trainer. A trial outside any run omits ``run`` and ``peer``."""
         task = member_task(
@@ -192,7 +216,7 @@ class Trainer:
             pretrained=pretrained,
             folder=folder,
         )
-        return cls(spec, task, plan, run=run, peer=peer)
+        return cls(spec, task, plan, run=run, peer=peer, entropy=entropy)
 
     @torch.no_grad()
     def _check_fp16_range(self) -> None:
@@ -234,12 +258,23 @@ class Trainer:
         """The unit of ``tokens`` and of losses: ``byte``, ``token`` or ``example``."""
         return self.task.unit
 
+    @property
+    def privacy(self) -> PrivacySpent | None:
+        """None unless the run has differential privacy."""
+        return self._objective.budget.spent if isinstance(self._objective, DpSgd) else None
+
+    @property
+    def _may_step(self) -> bool:
+        return self.is_within_step or not (self.privacy and self.privacy.is_exhausted)
+
     def run_slice(self, steps: int) -> SliceReport:
         """Take up to ``steps`` inner steps. The loss is read back only at the end, to avoid stalling a GPU."""
         loss = torch.zeros((), device=self.device)
         targets_count = torch.zeros((), device=self.device, dtype=torch.int64)
         taken = 0
-        while taken < steps and not (taken and (self.should_yield() or not self.has_data())):
+        while (
+            taken < steps and self._may_step and not (taken and (self.should_yield() or not self.has_data()))
+        ):
             with explain_out_of_memory("training", remedy=self._remedy):
                 if (result := self._take_step()) is None:
                     break
@@ -253,7 +288,8 @@ class Trainer:
             rate, norm = self._rate_and_norm
             self.last_update = UpdateReport(rate, norm.item()) if norm.isfinite() else None
         is_all_dropped = 0 < taken == self._count_dropped()
-        return SliceReport(taken, tokens, math.nan if is_all_dropped else loss.item() / max(1, tokens))
+        mean_loss = math.nan if is_all_dropped else loss.item() / max(1, tokens)
+        return SliceReport(taken, tokens, mean_loss if self._objective.reports_loss else None)
 
     def _count_dropped(self) -> int:
         steps, self._unchecked, before = self._unchecked, [], self.dropped.count
@@ -264,8 +300,8 @@ class Trainer:
     def has_data(self) -> bool:
         """Return whether the next step's data is ready. What follows it is prepared in the background."""
         if self.reader is None or self.is_within_step:
-            return True
-        return self.reader.prepare(self._steps.sequences)
+            return self._may_step
+        return self._may_step and self.reader.prepare(self._steps.sequences)
 
     @property
     def is_within_step(self) -> bool:
@@ -297,7 +333,7 @@ class Trainer:
     def _begin_step(self) -> OpenStep:
         self._follow_repair()
         reading, batches = self.reading(), self._next_batches()
-        counts = torch.stack([(targets != IGNORE_INDEX).sum() for _, targets in batches])
+        counts = self._objective.count(batches)
         rate = self.rate_factor * rate_in_run(
             self.spec.optimizer, self.spec.train.steps, self.step, self.stage
         )
@@ -312,6 +348,10 @@ class Trainer:
 
     def _next_batches(self) -> list[Batch]:
         batch, batches = self._steps
+        if isinstance(self._objective, DpSgd):
+            if self.reader:
+                self.reader.take(self._steps.sequences)  # It reads a public count, and only paces the run.
+            return self._objective.sample()
         if self.reader is None:
             return [self.task.batch(self.step * batches + index) for index in range(batches)]
         return [self.task.batch_of(self.reader.take(batch)) for _ in range(batches)]
@@ -324,10 +364,9 @@ class Trainer:
         passes, step.passes, step.update = step.passes, None, None
         if passes is None or self._runner.has_changed:
             self._gradient.zero_()
-            passes, step.losses = deque(self._runner.split(self._own_share(step.batches))), []
-        work = partial(self._add_gradient, divisor=step.divisor)
+            passes, step.losses = deque(self._objective.split(self._own_share(step.batches))), []
         while passes:
-            step.losses += self._runner.train(passes.popleft(), work)
+            step.losses += self._objective.accumulate(self._gradient, passes.popleft(), step)
             if passes and self.should_suspend():
                 break
         step.passes = passes
@@ -366,11 +405,10 @@ class Trainer:
     def _is_large(self) -> bool:
         return SizePolicy.of_weights(self._live.nbytes).copies_while_training
 
-    def _add_gradient(self, batch: Batch, divisor: Tensor) -> Tensor:
-        return self._objective.backward(batch, divisor)
-
     def compile(self, *, only_if_faster: bool) -> str | None:
         """Train with ``torch.compile`` if it gives the same gradient. Otherwise return the reason."""
+        if self.spec.privacy:
+            return "the run has differential privacy"
         if self._runner.is_streaming:
             return "the model's layers are streamed"
         if only_if_faster and isinstance(self.task, TunedModel) and not packs_documents(self._model):
@@ -395,7 +433,8 @@ class Trainer:
         targets = sum(part[1].numel() for part in by_rows.values())
         divisor = torch.tensor(TRIAL_HEADROOM * targets, device=self.device)
         self._gradient.zero_()
-        loss = torch.stack([self._add_gradient(part, divisor) for part in by_rows.values()])
+        assert isinstance(self._objective, MeanLoss)
+        loss = torch.stack([self._objective.backward(part, divisor) for part in by_rows.values()])
         stride = (self.layout.total // TRIAL_VALUES) | 1
         return [loss.cpu(), self._gradient[::stride].to("cpu", copy=True)]
 

@@ -11,6 +11,7 @@ from typing import Any
 from msgspec import UNSET
 from torch import nn
 
+from gossamer.training.inner.private.record_gradients import record_gradient_values
 from gossamer.training.inner.whitening import AdapterMatrix, extra_state
 from gossamer.training.models import huggingface
 from gossamer.training.models.adapters import lora
@@ -81,6 +82,8 @@ class Workload:
     """Trainable parameters: all of them, or only the adapters'."""
     extra_state: int = 0
     """The optimizer's fp32 values beyond two for each trainable parameter."""
+    record_gradients: int = 0
+    """With differential privacy, the fp32 values of the records' gradients."""
     state_share: float = 1.0
     """The share of those two values that it uses. At a high rank, whitening keeps little more than one."""
     trained_head_values: int = 0
@@ -167,6 +170,7 @@ def workload_of(spec: RunSpec, config: str | None = None) -> Workload | None:
         has_recurrence=any(isinstance(each, nn.Conv1d) for layer in layers for each in layer.modules()),
         trained=trained,
         extra_state=extra_state(whitened),
+        record_gradients=record_gradient_values(trained, spec.train.batch) if spec.privacy else 0,
         state_share=_state_share(whitened, trained),
         trained_head_values=trained_rows * info.width,
         active=sum(_active_parameters(layer, routed) for layer in layers) + info.vocabulary * info.width,
@@ -184,7 +188,8 @@ def workload_of(spec: RunSpec, config: str | None = None) -> Workload | None:
         has_eager_attention=text_config._attn_implementation == "eager",
         has_experts=lora.has_fused_experts(skeleton),
         caps_logits=bool(getattr(text_config, "final_logit_softcapping", None)),
-        overflows_in_fp16=str(fields.get("model_type")).startswith(OVERFLOW_IN_FP16),
+        # With differential privacy, the loss scale of fp16 would depend on the records.
+        overflows_in_fp16=bool(spec.privacy) or str(fields.get("model_type")).startswith(OVERFLOW_IN_FP16),
         is_four_bit=bool(four_bit),
         has_fp32_scales=bool(four_bit) and not four_bit.get("bnb_4bit_use_double_quant"),
     )

@@ -104,6 +104,8 @@ class Limits:
     """True if newcomers can have their full weight. One is then judged even beside a single member, and they are
     searched for copies of each other.
     """
+    judges_directions: bool = True
+    """False if updates are mostly noise, so that honest members often point apart by chance."""
 
 
 AMONG_FRIENDS = Limits(
@@ -282,7 +284,7 @@ def judge(
     judged = [
         i for i, each in enumerate(contributors) if len(judges) >= JUDGES_MIN or not each.is_established
     ]
-    opposed = directions.opposed(judged, limits)
+    opposed = directions.opposed(judged, limits) if limits.judges_directions else []
     spares_fast = statistics.median_low(contributors[i].streak for i in judges) < limits.warm_streak
     factors = [1.0] * len(norms)
     clips = [1.0] * len(norms)

@@ -14,8 +14,10 @@ from pathlib import Path
 from msgspec import UNSET
 
 from gossamer.common.coverage import apart_text, epochs_text
+from gossamer.training.privacy.spent import epsilon_text
 from gossamer.training.spec.earlier import EarlierSpec
 from gossamer.training.spec.models import HuggingFaceSpec
+from gossamer.training.spec.privacy import DELTA_MAX
 from gossamer.training.spec.shared_data import SharedDataSpec
 
 TAG = "gossamer"
@@ -33,6 +35,7 @@ class MemberRow:
     merges: int
     share: float
     epochs: float | None = None
+    epsilon: float | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -100,6 +103,37 @@ class ModelCard:
     """True if prompts and completions were trained without the model's chat template."""
     shared: SharedDataSpec | None = None
     """Set if all members trained on the same data, which ``data`` then describes."""
+    epsilon_max: float | None = None
+    """Set for a run with differential privacy, whose counts are of records."""
+
+    @property
+    def unit(self) -> str:
+        return "records" if self.epsilon_max else "tokens"
+
+
+def private_card(card: ModelCard, epsilon_max: float) -> ModelCard:
+    """Return the card of a run with differential privacy. It lists what to keep, so any new field is left out."""
+    record = card.record
+    return ModelCard(
+        run=card.run,
+        run_id=card.run_id,
+        data="private records",
+        tokens=card.tokens,
+        has_start=card.has_start,
+        merge=card.merge,
+        plain_completions=card.plain_completions,
+        epsilon_max=epsilon_max,
+        record=TrainingRecord(
+            members=record.members,
+            members_left_out=record.members_left_out,
+            merges=record.merges,
+            merges_counted=record.merges_counted,
+            tokens=record.tokens,
+            rollbacks=record.rollbacks,
+            earlier=record.earlier,
+            finished_without=record.finished_without,
+        ),
+    )
 
 
 @dataclass(frozen=True, slots=True)
@@ -129,10 +163,11 @@ def write_card(
         f"\n{part}\n"
         for part in (
             *notes,
-            *_earlier_section(card.record.earlier),
+            *_privacy_section(card),
+            *_earlier_section(card.record.earlier, card.unit),
             *_result_section(card),
             *_loss_section(card.record, has_result=card.loss_after is not None),
-            *_members_section(card.record, has_own_data=card.shared is None),
+            *_members_section(card),
         )
     )
     return f"""---
@@ -237,7 +272,7 @@ def _facts(card: ModelCard, model: HuggingFaceSpec, base: BaseModel) -> Iterator
 
 def _training_facts(card: ModelCard) -> Iterator[tuple[str, str]]:
     earlier = card.record.earlier
-    yield "Training tokens of all members", f"{_tokens_of(card) + (earlier.tokens if earlier else 0):,}"
+    yield f"Training {card.unit} of all members", f"{_tokens_of(card) + (earlier.tokens if earlier else 0):,}"
     if earlier:
         yield "Of those, in earlier runs", f"{earlier.tokens:,}"
     elif card.has_start:
@@ -250,12 +285,23 @@ def _training_facts(card: ModelCard) -> Iterator[tuple[str, str]]:
         yield "Rolled back, and not counted", f"merges {spans}"
 
 
-def _earlier_section(earlier: EarlierSpec | None) -> Iterator[str]:
+def _privacy_section(card: ModelCard) -> Iterator[str]:
+    if card.epsilon_max:
+        yield "## Privacy"
+        yield (
+            f"Each member trained with DP-SGD, within a total ε of {card.epsilon_max:g} and a δ of at most"
+            f" {DELTA_MAX:g}. The guarantee is for adding or removing one record, so a person with many records is"
+            " protected less. It does not cover what the initial weights had learned without it. Held-out losses are"
+            " not protected, and so are not shown."
+        )
+
+
+def _earlier_section(earlier: EarlierSpec | None, unit: str) -> Iterator[str]:
     if earlier and earlier.runs:
         yield "## Earlier runs"
         yield "The model was trained in these runs first. The losses on this page cover only the last run."
         yield "\n".join(
-            f"* {_escaped(run.name)} ({run.id[:16]}): {run.tokens:,} tokens. Data: {_escaped(run.data)}."
+            f"* {_escaped(run.name)} ({run.id[:16]}): {run.tokens:,} {unit}. Data: {_escaped(run.data)}."
             for run in earlier.runs
         )
 
@@ -305,7 +351,8 @@ def _points_to_list(record: TrainingRecord) -> list[HeldOutPoint]:
     return sorted(points if record.best is None else {*points, record.best}, key=lambda point: point.merge)
 
 
-def _members_section(record: TrainingRecord, *, has_own_data: bool) -> Iterator[str]:
+def _members_section(card: ModelCard) -> Iterator[str]:
+    record = card.record
     if not record.members:
         return
     yield "## Contributions"
@@ -315,20 +362,34 @@ def _members_section(record: TrainingRecord, *, has_own_data: bool) -> Iterator[
             "unknown" if m.tokens is None else f"{m.tokens:,}",
             f"{m.merges:,}",
             f"{m.share:.1%}",
-            "unknown" if m.epochs is None else epochs_text(m.epochs),
+            _last_cell(m, is_private=bool(card.epsilon_max)),
         )
         for m in record.members
     ]
     rows += [(f"{record.members_left_out:,} more", "", "", "", "")] if record.members_left_out else []
-    titles = ("Member", "Tokens trained", "Merges", "Share", *(["Data read"] if has_own_data else []))
+    last = "ε spent" if card.epsilon_max else "Data read"
+    titles = (
+        "Member",
+        f"{card.unit.capitalize()} trained",
+        "Merges",
+        "Share",
+        *([] if card.shared else [last]),
+    )
     yield _table(titles, [row[: len(titles)] for row in rows])
     scope = "the whole run"
     if record.merges_counted < record.merges:
         scope = f"the {record.merges_counted:,} of {record.merges:,} merges that the exporting member saw"
+    reported = "record counts and ε" if card.epsilon_max else "token counts and data read"
     yield (
-        "Members report their own names, token counts and data read. Share is a member's part of the merged"
-        f" tokens. Merges and shares cover {scope}{', and the earlier runs' if record.earlier else ''}."
+        f"Members report their own names, {reported}. Share is a member's part of the merged"
+        f" {card.unit}. Merges and shares cover {scope}{', and the earlier runs' if record.earlier else ''}."
     )
+
+
+def _last_cell(member: MemberRow, *, is_private: bool) -> str:
+    if is_private:
+        return "unknown" if member.epsilon is None else epsilon_text(member.epsilon)
+    return "unknown" if member.epochs is None else epochs_text(member.epochs)
 
 
 def _table(titles: Sequence[str], rows: Sequence[Sequence[str]]) -> str:

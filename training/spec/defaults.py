@@ -128,6 +128,11 @@ def one_byte_adapters(layers: int) -> LoraSpec:
     return LoraSpec(rank=SHALLOW_RANK) if layers < SHALLOW_LAYERS else LoraSpec()
 
 
+def private_run(name: str, *, model: HuggingFaceSpec, epsilon: float) -> RunSpec:
+    """Return the spec of a run that trains the adapters of ``model`` with differential privacy."""
+    return _new_run(name, model=model, data={"source": "jsonl"}, privacy={"epsilon": epsilon})
+
+
 def fine_tuning_run(
     name: str,
     *,

@@ -122,6 +122,13 @@ def _fine_tuning(*, has_adapters: bool) -> Table:
     }
 
 
+def _private_tuning() -> Table:
+    """Rescaling the mean raises the rate as far as more members lower the noise, so nothing else scales with them."""
+    tuning = _fine_tuning(has_adapters=True)
+    optimizer = tuning["optimizer"] | LINEAR_DECAY | {"warmup_steps": 3, "beta2": 0.95}
+    return tuning | {"optimizer": optimizer, "outer": _OUTER}
+
+
 def _asks_for_adamw(fields: Table) -> bool:
     match fields:
         case {"optimizer": {"kind": "adamw"}}:
@@ -163,6 +170,8 @@ def recipe_defaults(fields: Table) -> Table:
             defaults = _ONE_BYTE_ADAPTERS
         case {"one_byte": _}:
             defaults = {"init": "shared"}
+        case {"privacy": _}:
+            defaults = _private_tuning()
         case {"model": {"from_scratch": True}, "outer": {"shards": _}}:
             defaults = SHARDED_PRETRAINING
         case {"model": {"from_scratch": True}}:

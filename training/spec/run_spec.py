@@ -30,6 +30,7 @@ from gossamer.training.spec.models import (
     ModelSpec,
     Section,
 )
+from gossamer.training.spec.privacy import PRIVATE_STEPS_MAX, PrivacySpec
 from gossamer.training.spec.recipe_rules import (
     LATEST,
     Feature,
@@ -150,6 +151,8 @@ class RunSpec(Section, frozen=True):
     """Hash of the weights that all members start from, in hex, to continue from where another run ended.
     `--base` fills it in; do not set it by hand.
     """
+    privacy: PrivacySpec | UnsetType = UNSET
+    """Add this section to train with differential privacy, as `--epsilon` does."""
     one_byte: OneByteSpec | UnsetType = UNSET
     """Add this section to train in one-byte mode. It replaces `optimizer`, `schedule`, `exchange`, `merge`
     and `outer`, which must then be omitted.
@@ -188,6 +191,8 @@ class RunSpec(Section, frozen=True):
             raise ValueError("merge.newcomers = earned needs merge.robust: set it to true")
         self._check_data()
         self._check_stewards()
+        if self.privacy:
+            self._check_privacy()
         if self.train.patience is not UNSET and self.schedule.phases and not self.schedule.phases[-1].merges:
             raise ValueError(
                 "train.patience ends the run with its final merge: set merges in the last phase, or remove it"
@@ -357,6 +362,7 @@ class RunSpec(Section, frozen=True):
             Feature("model.lora.train_rows", 6, bool(lora and lora.train_rows)),
             Feature("data.measure_forgetting", 6, self.measures_forgetting),
             Feature("earlier", 6, bool(self.earlier)),
+            Feature("privacy", 6, bool(self.privacy)),
             Feature("stewards", 6, bool(self.stewards)),
             Feature("schedule.traffic_bytes_max", 6, bool(self.schedule.traffic_bytes_max)),
         ]
@@ -388,6 +394,24 @@ class RunSpec(Section, frozen=True):
             )
         if len(set(self.stewards)) < len(self.stewards):
             raise ValueError("stewards names a peer twice: remove one")
+
+    def _check_privacy(self) -> None:
+        """Refuse whatever would depend on a member's records without noise."""
+        if not self.lora or not isinstance(self.data, JsonlDataSpec):
+            raise ValueError('[privacy] needs [model.lora] and records: set data.source = "jsonl"')
+        unprotected = {
+            "[one_byte]": self.one_byte,
+            "data.shared": self.shared_data,
+            "model.lora.train_rows": self.lora.train_rows,
+            "train.patience": self.train.patience,
+        }
+        for key, value in unprotected.items():
+            if value:
+                raise ValueError(f"{key} would reveal the members' records despite [privacy]: remove it")
+        if self.train.steps > PRIVATE_STEPS_MAX:
+            raise ValueError(
+                f"[privacy] allows at most {PRIVATE_STEPS_MAX:,} steps: raise train.batch instead"
+            )
 
     def _check_optimizer(self) -> None:
         if isinstance(self.optimizer, WhitenedSpec) and self.lora is None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 from dataclasses import dataclass
 from functools import lru_cache, partial
-from typing import Literal, NamedTuple
+from typing import Any, Literal, NamedTuple
 
 import msgspec
 from blake3 import blake3
@@ -25,6 +25,7 @@ from gossamer.training.spec.run_spec import RunSpec
 from gossamer.training.spec.sections import NpzDataSpec
 from gossamer.training.spec.shared_data import first_share
 from gossamer.training.tokens.dataset import PackedBatches, TokenData
+from gossamer.training.tokens.private_records import PrivateRecords, read_private_records
 from gossamer.training.tokens.shards.byte_encoder import ByteEncoder
 from gossamer.training.tokens.shards.loader import ShardLoader
 from gossamer.training.tokens.shards.mixture import Ingredient, Mixture
@@ -41,6 +42,20 @@ class MemberTokens(NamedTuple):
     length_warning: tuple[str, str] | None
     mixed_held_out: tuple[TokenData, ...] = ()
     """That of each further source of a mixture."""
+    private: PrivateRecords | None = None
+    """Set in a run with differential privacy."""
+
+
+def open_tokens(
+    spec: RunSpec, location: DataLocation, encoder: Encoder, *, part: tuple[int, int] | None, seed: bytes
+) -> MemberTokens:
+    """Open the data of a Hugging Face model. Raises GossamerError."""
+    if not spec.privacy:
+        source: Any = spec.data.__struct_config__.tag
+        return TokenRequest.of(spec, location, part, seed).open(source, encoder)
+    records = read_private_records(spec, location, encoder, part)
+    data = records.data
+    return MemberTokens(records.rows, data, data, data.summary, records.length_warning, private=records)
 
 
 @dataclass(frozen=True)

@@ -24,7 +24,7 @@ EXPANSION_MAX, EXPANDED_BYTES_FREE = 100, 64 << 20
 def may_shard(spec: RunSpec) -> bool:
     """Return whether the members of a run prepare large data as they need it."""
     has_files = isinstance(spec.data, TextDataSpec | JsonlDataSpec)
-    return has_files and spec.rules.has_large_data and spec.train.sampling == "disjoint"
+    return has_files and spec.rules.has_large_data and spec.train.sampling == "disjoint" and not spec.privacy
 
 
 def with_run_rules(location: DataLocation, spec: RunSpec) -> DataLocation:

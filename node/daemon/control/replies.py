@@ -7,6 +7,7 @@ from collections.abc import Callable, Sequence
 from typing import Any, Protocol
 
 import trio
+from msgspec import UNSET
 from msgspec.structs import replace
 
 from gossamer.common.errors import AddressError
@@ -82,6 +83,7 @@ def describe_member(contact: Contact, member: Member, *, bytes_pulled: int = 0) 
         offences=contact.reputation.offences(member.peer),
         bytes_pulled=bytes_pulled,
         tokens=beat.tokens,
+        epsilon=None if beat.epsilon is UNSET else beat.epsilon,
     )
 
 

@@ -78,7 +78,7 @@ async def read_stored_node(home: Home, run: PastRun) -> MonitoredNode:
         step=run.own_step,
         run_step=None if spec.is_custom else stored.step,
         steps_total=0 if spec.is_custom else spec.train.steps,
-        unit=UNITS[type(spec.model)],
+        unit="record" if spec.privacy else UNITS[type(spec.model)],
         curve=(await read_curve(stored.disk)).summary(),
         contributions=history.contributions(),
         result=stored.result,

@@ -22,6 +22,7 @@ from gossamer.node.status import (
     remaining_text,
     steps_text,
 )
+from gossamer.training.privacy.spent import epsilon_text
 from gossamer.training.spec.models import HuggingFaceSpec
 from gossamer.training.spec.run_spec import RunSpec
 
@@ -56,6 +57,9 @@ def progress_text(status: NodeStatus) -> str:
             return "starting: giving the program the swarm's weights"
         case "starting":
             return "starting: loading the checkpoint, or measuring the held-out loss"
+        case "training" if status.privacy:
+            spent = f"epsilon {epsilon_text(status.privacy.epsilon)}"
+            return f"training, {steps}, {spent}, {remaining_text(status)}".removesuffix(", ")
         case "training" if status.loss is not None:
             return (
                 f"training, {steps}, loss {number_text(status.loss)}, {remaining_text(status)}".removesuffix(

@@ -135,7 +135,7 @@ def test_default_file_is_empty_and_documents_the_defaults(tmp_path: Path) -> Non
         line.split(" =")[0].removeprefix("# ") for line in text.splitlines() if " = " in line
     }
     file = tmp_path / "config.toml"
-    examples = ("part", "data_path", "base_path", "log_file", "metrics_listen", "compile")
+    examples = ("part", "data_path", "base_path", "log_file", "metrics_listen", "compile", "epsilon")
     lines = [line.removeprefix("# ") for line in text.splitlines() if " = " in line]
     file.write_text("\n".join(line for line in lines if not line.startswith(examples)))
     assert load_config(file, {}).config == NodeConfig()

@@ -22,9 +22,10 @@ if "gossamer.node.trainer.main" in sys.orig_argv:
     from gossamer.common.imports import large_imports
 
     with large_imports():
+        from gossamer.training.inner.objective import MeanLoss
         from gossamer.training.inner.trainer import Trainer
 
-    take_step, add_gradient = Trainer._take_step, Trainer._add_gradient
+    take_step, add_gradient = Trainer._take_step, MeanLoss.backward
 
     def slow_micro_batch(*arguments, **options):
         time.sleep(SLOW_MICRO_BATCH_S)
@@ -35,7 +36,7 @@ if "gossamer.node.trainer.main" in sys.orig_argv:
             time.sleep(STEP_S)
             if SLOW_FILE and Path(SLOW_FILE).exists():
                 Path(SLOW_FILE).write_text(f"{trainer.step}\n")
-                Trainer._add_gradient = slow_micro_batch
+                MeanLoss.backward = slow_micro_batch
         return take_step(trainer)
 
     Trainer._take_step = paced_step

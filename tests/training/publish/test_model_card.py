@@ -14,6 +14,7 @@ from gossamer.training.publish.model_card import (
     ModelCard,
     TrainingCurve,
     TrainingRecord,
+    private_card,
     write_card,
 )
 from gossamer.training.spec.earlier import EarlierRun, EarlierSpec
@@ -99,3 +100,20 @@ def test_example_matches_how_completions_were_trained(plain):
     card = dataclasses.replace(CARD, plain_completions=plain)
     text = write_card(card, HuggingFaceSpec(), BaseModel(), adapter=False, chats=True)
     assert ("without the chat template" in text, '"role"' in text) == (plain, not plain)
+
+
+def test_a_private_card_has_each_epsilon_and_nothing_that_depends_on_a_record():
+    def text(**changes):
+        members = [dataclasses.replace(RECORD.members[0], epsilon=2.991), RECORD.members[1]]
+        record = dataclasses.replace(changes.pop("record", RECORD), members=members)
+        card = private_card(dataclasses.replace(CARD, record=record, **changes), 8.0)
+        return write_card(card, HuggingFaceSpec(), BaseModel(), adapter=True, chats=False)
+
+    other = dataclasses.replace(
+        RECORD, curves=[], held_out=POINTS[:5], best=None, sample_tokens=7, epochs=2.0
+    )
+    assert text() == text(
+        record=other, data="12,345 tokens", loss_before=3.0, loss_after=1.0, sentences=["it fell"]
+    )
+    assert "| Ada (12345678) | 9,000 | 80 | 75.0% | 3.00 |" in text()
+    assert "total ε of 8" in text()

@@ -41,6 +41,15 @@ class DataLocation:
     held_keys: HeldKeys | None = None
     mixed: tuple[MixedSource, ...] = ()
     """The further sources of a mixture."""
+    privacy: PrivacyAccount | None = None
+    """Training with differential privacy needs this."""
+
+
+class PrivacyAccount(NamedTuple):
+    ledger: Path
+    """The folder that records what the data has spent."""
+    epsilon_max: float | None = None
+    """The member's own limit."""
 
 
 class MixedSource(NamedTuple):

@@ -65,7 +65,9 @@ def memory_needed(machine: DeviceCapabilities, workload: Workload, plan: MemoryP
     weights = _resident_bytes(machine, workload, plan) + workload.trained * (
         FORWARD_ONLY_BYTES if plan.forward_only else TRAINED_BYTES
     )
-    weights += 4 * (workload.extra_state - sum(map(math.prod, workload.orthogonalized)))
+    weights += 4 * (
+        workload.extra_state + workload.record_gradients - sum(map(math.prod, workload.orthogonalized))
+    )
     if not plan.forward_only:
         weights -= round(STATE_BYTES * workload.trained * (1 - workload.state_share))
     step = _weight_copies(workload, plan) + _activation_bytes(machine, workload, plan)

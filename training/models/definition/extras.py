@@ -15,6 +15,7 @@ LIBRARIES = (
     "gguf>=0.19,<0.20",
     "huggingface_hub>=1.31,<2.10",
     "jinja2>=3.1.6,<3.2",
+    "opacus>=1.6,<1.7",
     "peft>=0.22,<0.23",
     "tokenizers>=0.22,<0.24",
     TRANSFORMERS,

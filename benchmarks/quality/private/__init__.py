@@ -1,0 +1,1 @@
+"""What adapters learn with differential privacy, alone and in a swarm, and what they reveal."""

@@ -1,0 +1,1 @@
+"""DP-SGD in the built-in trainer."""

@@ -1,0 +1,1 @@
+"""Differential privacy: DP-SGD on a member's own records, and the account of what it has spent."""
