@@ -36,7 +36,7 @@ POLL_S = 0.1
 SIZES = ("model.layers=1", "model.width=16", "model.heads=2", "model.context=16", "data.held_out_bytes=16384")
 DIVERGING_STEPS, HEALTHY_STEPS = 2400, 500
 WARMUP_SHARE = 0.8
-HIGH_RATE = 0.4
+HIGH_RATE = 1.0
 EXCESS_MAX = 0.02
 HEALTHY_RUNS = 20
 SAME_TEXT = ("Python",) * MEMBERS
