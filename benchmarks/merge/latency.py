@@ -111,7 +111,7 @@ class _Probe:
         assert self.machine.weights_node is not None
         mode = self.machine.weights_node.mode
         # Skip the copies kept for a rollback: they are frequent in these first merges, but rare later in a run.
-        replace_method(mode.defense.rollbacks.offer, lambda *_: None)
+        replace_method(mode.defense.rollbacks.kept.offer, lambda *_: None)
         host = mode.merge_host
         snapshot, adopted = host.contributions.snapshot, host.adopted
 

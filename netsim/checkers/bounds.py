@@ -15,7 +15,7 @@ from gossamer.gossip.membership.messages import REGISTER_BODIES
 from gossamer.gossip.reputation import PEERS_MAX
 from gossamer.netsim.checkers.base import BaseChecker, MachineView, ReportFailure, WorldView, tasks_under
 from gossamer.node.weights.branches.means import PINNED_MAX
-from gossamer.node.weights.defense.kept_merges import KEPT_MAX
+from gossamer.node.weights.defense.kept_heights import KEPT_MAX
 from gossamer.node.weights.exchanges.plugin import exchanges_of
 from gossamer.node.weights.merging.judge import EVIDENCE_KEPT
 from gossamer.node.weights.merging.retention import ACCEPTED_RETAINED, FREQUENT_MERGES_RETAINED

@@ -79,7 +79,6 @@ def _peer_status(
 def list_problems(mode: WeightsMode, learning_problem: str, left_out_advice: str = "") -> list[str]:
     if mode.node.contact.reputation.pause_reason:
         return mode.node.contact.problems()
-    is_diverging = mode.spikes.is_diverging
     return [
         mode.volunteering.problem,
         _absent_share_problem(mode),
@@ -87,7 +86,7 @@ def list_problems(mode: WeightsMode, learning_problem: str, left_out_advice: str
         mode.trainer_problem,
         mode.node.pause.problem,
         *mode.defense.problems(),
-        mode.spikes.problem if is_diverging else learning_problem,
+        *mode.spikes.problems(learning_problem),
         mode.node.stall_problem(),
         mode.pace.speed_limit.problem if isinstance(mode.pace, AdaptivePace) else "",
         mode.slow_merges.problem,
@@ -98,7 +97,6 @@ def list_problems(mode: WeightsMode, learning_problem: str, left_out_advice: str
         mode.merges.problem,
         mode.standby.problem,
         mode.checkpointer.problem,
-        "" if is_diverging else mode.spikes.problem,
         mode.recorder.problem,
         mode.exchanges.problem,
     ]

@@ -18,8 +18,8 @@ from gossamer.netsim.run.runner import simulating
 from gossamer.netsim.world.determinism import SimClock
 from gossamer.netsim.world.network import LinkModel, open_sim_network
 from gossamer.netsim.world.patching import replace_function
-from gossamer.node.weights.defense import rollback
-from gossamer.node.weights.defense.kept_merges import is_interim_height, is_kept_height
+from gossamer.node.weights.defense import kept_merges
+from gossamer.node.weights.defense.kept_heights import is_interim_height, is_kept_height
 
 LINK = LinkModel(latency_s=0.03)
 EARLIER_MERGES = 224
@@ -41,8 +41,8 @@ def measure(case: Case, *, seed: int = 0, verbose: bool = False) -> Outcome:
     earlier = EARLIER_MERGES_OF_SPIKE if case.script == "spike" else EARLIER_MERGES
     try:
         with (
-            replace_function(is_kept_height, _after(earlier, is_kept_height), rollback),
-            replace_function(is_interim_height, _after(earlier, is_interim_height), rollback),
+            replace_function(is_kept_height, _after(earlier, is_kept_height), kept_merges),
+            replace_function(is_interim_height, _after(earlier, is_interim_height), kept_merges),
             torch.inference_mode(),
             simulating(seed),
         ):

@@ -69,7 +69,7 @@ class RobustDefense(Defense):
         self.votes = guard.votes
         self.rollbacks = Rollbacks(node, merger, guard.votes)
         self.votes.abstaining = partial(paused_members, node)
-        guard.kept_results = self.rollbacks.results_at
+        guard.kept_results = self.rollbacks.kept.results_at
         node.contact.stewardship.on_change = self._follow_stewards
         self._own: Standing | None = None
         self._rejected_in_a_row = 0
@@ -93,7 +93,7 @@ class RobustDefense(Defense):
         await self.rollbacks.vote(height)
 
     async def free_space(self) -> bool:
-        return await self.rollbacks.free_space()
+        return await self.rollbacks.kept.free_space()
 
     def _publish_blocks(self) -> None:
         self.votes.recount()
@@ -111,7 +111,7 @@ class RobustDefense(Defense):
             self._rejected_in_a_row = (
                 0 if is_accepted else self._rejected_in_a_row + self._own.rejected - before.rejected
             )
-        self.rollbacks.offer(record)
+        self.rollbacks.kept.offer(record)
 
     def _standings(self) -> dict[str, Standing]:
         return {standing.peer: standing for standing in self._merger.chain.current_round.standings}

@@ -21,6 +21,7 @@ from gossamer.node.curve.spikes import SpikeWatch
 from gossamer.node.curve.warning import is_diverging, rise_warning
 from gossamer.node.mode import Mode
 from gossamer.node.node import Node
+from gossamer.node.weights.defense.kept_merges import KeptMerges
 from gossamer.node.weights.defense.rollback import Rollbacks
 
 log = structlog.get_logger()
@@ -59,19 +60,19 @@ class SpikeResponse:
                 await self._recorder.measured.wait()
             seen = self._recorder.curve.spikes
             if self._rollbacks:
-                await self._rollbacks.approve(seen.good_heights)
+                await self._rollbacks.kept.approve(seen.good_heights)
                 if seen.diverged_points == 1:
-                    await self._find_last_good(self._rollbacks, seen)
+                    await self._find_last_good(self._rollbacks.kept, seen)
                 self._rollbacks.request_repair(is_needed=self._needs_repair)
             self._log_once()
 
-    async def _find_last_good(self, rollbacks: Rollbacks, spikes: SpikeWatch) -> None:
+    async def _find_last_good(self, kept: KeptMerges, spikes: SpikeWatch) -> None:
         """Points can be hours apart, so a merge that was kept since the last good point may be good too."""
         assert spikes.latest is not None
-        for height in rollbacks.unmeasured_before(spikes.latest.height):
+        for height in kept.unmeasured_before(spikes.latest.height):
             with contextlib.suppress(GossamerError, OSError):
-                if (results := rollbacks.results_at(height)) and spikes.is_good(await self._loss_of(results)):
-                    return await rollbacks.approve(range(height, height + 1))
+                if (results := kept.results_at(height)) and spikes.is_good(await self._loss_of(results)):
+                    return await kept.approve(range(height, height + 1))
 
     @property
     def _is_outdated(self) -> bool:
@@ -85,11 +86,11 @@ class SpikeResponse:
         return has_repairs_left and curve.spikes.has_diverged and not (curve.is_complete or self._is_outdated)
 
     @property
-    def is_diverging(self) -> bool:
-        return is_diverging(self._recorder.curve) and bool(self.problem)
+    def _is_diverging(self) -> bool:
+        return is_diverging(self._recorder.curve) and bool(self._problem)
 
     @property
-    def problem(self) -> str:
+    def _problem(self) -> str:
         curve = self._recorder.curve
         if curve.is_complete:
             return rise_warning(curve, initial=self._initial_loss())
@@ -97,15 +98,24 @@ class SpikeResponse:
             return ""
         return rise_warning(curve, initial=self._initial_loss(), remedy=self._remedy())
 
+    def problems(self, learning_problem: str) -> list[str]:
+        """Combine the warning with the one about the training loss, so that a spike is reported once."""
+        if self._is_diverging:
+            return [self._problem]
+        if learning_problem and self._recorder.curve.spikes.diverged_points and not self._is_outdated:
+            # Weights that explode can stop the merges, and so the points that would confirm the spike.
+            learning_problem = f"{learning_problem}    {self._way_back}".rstrip()
+        return [learning_problem, self._problem]
+
     def _log_once(self) -> None:
         """The summary at the end shows the warning too, so only a divergence before that interrupts a terminal."""
-        problem, is_urgent = self.problem, self.is_diverging and not self._recorder.curve.is_complete
-        if problem and self._logged != self.is_diverging:
+        problem, is_urgent = self._problem, self._is_diverging and not self._recorder.curve.is_complete
+        if problem and self._logged != self._is_diverging:
             (log.warning if is_urgent else log.info)("problem", text=problem)
-        self._logged = self.is_diverging if problem else None
+        self._logged = self._is_diverging if problem else None
 
     def _remedy(self) -> str:
-        height = self._rollbacks.last_good_height if self._rollbacks else None
+        height = self._last_good_height
         if self._stewardship.has_stewards and not self._stewardship.is_steward:
             if self._needs_repair:
                 return "A steward's node repairs the run once it is online and measures the same."
@@ -117,8 +127,16 @@ class SpikeResponse:
                 f"This node votes to return to merge {height} and to halve the rate, which happens once most of the"
                 " members that train measure the same. To see the votes: gossamer merge rollback"
             )
-        ways = [f"To return to the last good merge: gossamer merge rollback {height}"] if height else []
-        return "    ".join([*ways, self._lower_rate_advice()])
+        return f"{self._way_back}    {self._lower_rate_advice()}".lstrip()
+
+    @property
+    def _last_good_height(self) -> int | None:
+        return self._rollbacks.kept.last_good_height if self._rollbacks else None
+
+    @property
+    def _way_back(self) -> str:
+        height = self._last_good_height
+        return f"To return to the last good merge: gossamer merge rollback {height}" if height else ""
 
     def _lower_rate_advice(self) -> str:
         curve = self._recorder.curve

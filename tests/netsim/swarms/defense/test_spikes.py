@@ -11,6 +11,7 @@ from gossamer.gossip.merge.rules.stewards import results_digest
 from gossamer.gossip.messages import REPAIRS_MAX
 from gossamer.netsim.learners.quadratic import QuadraticProblem
 from gossamer.netsim.learners.unstable import UnstableQuadratic
+from gossamer.netsim.world.forgery import override
 from gossamer.netsim.world.trainer import trainer_of
 from gossamer.node.curve.spikes import FAR_NATS
 from gossamer.node.runs.past_runs import PastRun
@@ -58,7 +59,7 @@ def run(script, machines, spec=FRIENDS, **options):
 
 async def trained(world, count=None):
     nodes = await found_together(world, count)
-    await until(lambda: all(node.mode.defense.rollbacks.last_good_height for node in nodes), 120)
+    await until(lambda: all(node.mode.defense.rollbacks.kept.last_good_height for node in nodes), 120)
     await merges(nodes, 6)
     return nodes
 
@@ -129,6 +130,22 @@ def test_repairs_are_bounded_and_the_next_spike_is_reported_with_commands():
     run(script, 1)
 
 
+def test_a_spike_that_stops_the_merges_is_reported_with_a_way_back():
+    async def script(world):
+        (node,) = await trained(world)
+        destabilize([node])
+        await until(lambda: node.mode.recorder.curve.spikes.diverged_points, REPAIR_S)
+        override(node.mode.recorder.offer, lambda honest, merge: None)
+        trainer_of(node).learner._drift *= 3
+        await until(node.problems, REPAIR_S)
+        assert (
+            f"gossamer merge rollback {node.mode.defense.rollbacks.kept.last_good_height}"
+            in node.problems()[0]
+        )
+
+    run(script, 1)
+
+
 def test_an_earlier_recipe_names_a_good_merge_and_repairs_nothing():
     async def script(world):
         (node,) = await trained(world)
@@ -137,7 +154,7 @@ def test_an_earlier_recipe_names_a_good_merge_and_repairs_nothing():
         await until(lambda: spike_warnings(node), 2 * REPAIR_S)
         await merges([node], 20, 300)
         assert not rollbacks(node)
-        good = node.mode.defense.rollbacks.last_good_height
+        good = node.mode.defense.rollbacks.kept.last_good_height
         assert f"gossamer merge rollback {good}" in spike_warnings(node)[0]
         assert "--remaining --which best --learning-rate" in spike_warnings(node)[0]
         destabilize([node], safe_rate_factor=1.0)
