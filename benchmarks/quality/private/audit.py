@@ -2,8 +2,9 @@
 
     python -m benchmarks.quality.private.audit [--seed N] [--epsilons 8 3]
 
-The canaries are random words, which a model can only memorize. Half of them are trained on. The attacker scores each by
-how much training has lowered its loss. An AUC of 0.5 is guessing. This is one attack, so it cannot prove the guarantee.
+The canaries are random words, which a model can only memorize. Half of the candidates are trained on. One attack scores
+each by its loss. The calibrated attack subtracts its loss under adapters that were trained on other canaries.
+An AUC of 0.5 is guessing. A failed attack does not prove the guarantee.
 """
 
 from __future__ import annotations
@@ -23,9 +24,10 @@ from benchmarks.quality.private.trials import ORDINARY, SEED
 from benchmarks.quality.worth.__main__ import set_up_trials
 from gossamer.netsim.run.worth import with_learning_rate
 from gossamer.training.inner.trainer import Trainer
-from gossamer.training.spec.privacy import PRIVATE_EPOCHS
 
-PLANTED, WORDS = 400, 8
+PLANTED, WORDS = 200, 24
+EPOCHS = 6
+"""Twice the default for a private run, so that adapters without noise memorize."""
 
 
 def canaries(seed: int) -> list[str]:
@@ -37,7 +39,7 @@ def canaries(seed: int) -> list[str]:
         if token[0] == "Ġ" and token[1:].isascii() and token[1:].isalpha()
     )
     rng = random.Random(seed)
-    return ["".join(rng.choices(words, k=WORDS)) for _ in range(2 * PLANTED)]
+    return ["".join(rng.choices(words, k=WORDS)) for _ in range(3 * PLANTED)]
 
 
 @torch.no_grad()
@@ -47,19 +49,20 @@ def losses(trainer: Trainer, texts: Sequence[str]) -> torch.Tensor:
     return F.cross_entropy(trainer.task.model(ids[:, :-1]).mT, ids[:, 1:], reduction="none").sum(1)
 
 
-def attack(epsilon: float | None, seed: int) -> float:
-    """Return the AUC. Both kinds of run take the same number of epochs."""
-    candidates = canaries(seed)
-    texts = [*divided(seed, 1, by_topic=False)[0][0], *candidates[:PLANTED]]
+def trained_with(planted: Sequence[str], epsilon: float | None, seed: int) -> Trainer:
+    texts = [*divided(seed, 1, by_topic=False)[0][0], *planted]
     if epsilon:
-        spec = private_spec(epsilon, PRIVATE_EPOCHS, len(texts))
+        spec = private_spec(epsilon, EPOCHS, len(texts))
     else:
-        spec = ordinary_spec(ORDINARY.batch, PRIVATE_EPOCHS, texts)
+        spec = ordinary_spec(ORDINARY.batch, EPOCHS, texts)
         spec = with_learning_rate(spec, ORDINARY.rate * spec.optimizer.learning_rate)
     trainer = trainer_of(spec, texts, [], seed=seed)
-    before = losses(trainer, candidates)
     trainer.run_slice(spec.train.steps)
-    scores = before - losses(trainer, candidates)
+    return trainer
+
+
+def auc(scores: torch.Tensor) -> float:
+    """The planted canaries come first."""
     return float(mannwhitneyu(scores[:PLANTED], scores[PLANTED:]).statistic) / PLANTED**2
 
 
@@ -70,9 +73,13 @@ def main() -> None:
     arguments = parser.parse_args()
     set_up_trials()
     print(f"guessing: AUC 0.5, with a standard error of {math.sqrt((2 * PLANTED + 1) / 12) / PLANTED:.3f}")
+    texts = canaries(arguments.seed)
+    candidates, others = texts[: 2 * PLANTED], texts[2 * PLANTED :]
+    reference = losses(trained_with(others, None, arguments.seed), candidates)
     for epsilon in (None, *arguments.epsilons):
         name = f"epsilon {epsilon:g}" if epsilon else "without privacy"
-        print(f"{name}: AUC {attack(epsilon, arguments.seed):.3f}", flush=True)
+        found = losses(trained_with(candidates[:PLANTED], epsilon, arguments.seed), candidates)
+        print(f"{name}: AUC {auc(-found):.3f} by loss, {auc(reference - found):.3f} calibrated", flush=True)
 
 
 if __name__ == "__main__":
