@@ -127,7 +127,7 @@ def healthy(first_seed: int) -> bool:
     for seed, (optimizer, kinds, is_public) in zip(
         range(first_seed, first_seed + HEALTHY_RUNS), cases, strict=False
     ):
-        # The steward takes turns with each text.
+        # The first member is the steward, so its text varies too.
         rotated = [kinds[(number + seed // 2) % MEMBERS] for number in range(MEMBERS)]
         outcome = train(spec_of(optimizer, steps=HEALTHY_STEPS, seed=seed, is_public=is_public), rotated)
         rollbacks += len(outcome.rollback_steps)
