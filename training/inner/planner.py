@@ -124,6 +124,8 @@ def _base_dtypes(
     dtypes: list[BaseDtype] = [_fast_half_dtype(machine, workload) or "fp32"]
     if dtypes == ["fp32"] and _can_store_bf16(machine):
         dtypes.append("bf16")
+    if preferences.earlier_dtype == "fp32" and "fp32" not in dtypes:  # The home has moved to a newer machine.
+        dtypes.insert(0, "fp32")
     return [*dtypes, "nf4"] if machine.fast_4bit else dtypes
 
 

@@ -302,3 +302,11 @@ def test_streaming_experts_through_shared_memory_needs_room_to_fuse_them() -> No
         SERVER, replace(work, has_experts=False), streamed
     )
     assert extra > 2 * work.layers[0].total
+
+
+def test_a_home_that_moves_to_a_cpu_with_bf16_keeps_its_precision():
+    dtypes = [
+        plan_memory(SERVER, adapted("135M"), Preferences(earlier_dtype=earlier)).base_dtype
+        for earlier in (None, "fp32")
+    ]
+    assert dtypes == ["bf16", "fp32"]
