@@ -16,6 +16,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Literal
 
+TORCH_FOR_TRITON = "2.14.1"
+"""On Windows, the extra ``triton`` needs this minor version."""
 TORCH = "2.14.1" if sys.platform == "darwin" else "2.13.0"
 """The tested version, as in constraints.txt. The builds below are those of this version."""
 CUDA_13, CUDA_12, ROCM = "cu130", "cu126", "rocm7.2"
@@ -93,7 +95,8 @@ def choose_build(gpus: Sequence[Gpu]) -> str | None:
 
 def pip_arguments(build: str) -> str:
     """Return the arguments for ``pip install``. The version includes the build, so pip replaces any other build."""
-    return f"torch=={TORCH}+{build} --index-url https://download.pytorch.org/whl/{build}"
+    version = TORCH_FOR_TRITON if sys.platform == "win32" else TORCH
+    return f"torch=={version}+{build} --index-url https://download.pytorch.org/whl/{build}"
 
 
 def query_nvidia_smi(fields: str) -> str | None:

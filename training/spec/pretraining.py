@@ -92,9 +92,12 @@ def with_step_size(spec: RunSpec, step_tokens: int, tokens: float) -> RunSpec:
     spec = replace(
         spec, train=replace(spec.train, batch=batch, accumulate=accumulate if accumulate > 1 else UNSET)
     )
-    steps = tokens / spec.step_tokens
-    warmup_steps = min(max(round(steps / 100), REFERENCE_WARMUP_STEPS), MEMBERS * REFERENCE_WARMUP_STEPS)
-    return replace(spec, optimizer=replace(spec.optimizer, warmup_steps=warmup_steps))
+    warmup = warmup_steps(tokens / spec.step_tokens)
+    return replace(spec, optimizer=replace(spec.optimizer, warmup_steps=warmup))
+
+
+def warmup_steps(steps: float) -> int:
+    return min(max(round(steps / 100), REFERENCE_WARMUP_STEPS), MEMBERS * REFERENCE_WARMUP_STEPS)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -116,7 +119,7 @@ class Pretraining:
     def sized(self, spec: RunSpec, tokens: float) -> RunSpec:
         """Return ``spec`` with the step size and the optimizer for a run of ``tokens``. Its steps stay as they are."""
         spec = with_step_size(spec, self._step_tokens(tokens), tokens)
-        optimizer = self._muon(tokens / spec.step_tokens) if spec.is_from_scratch else self._adamw(tokens)
+        optimizer = self.muon(tokens / spec.step_tokens) if spec.is_from_scratch else self._adamw(tokens)
         return replace(spec, optimizer=replace(optimizer, warmup_steps=spec.optimizer.warmup_steps))
 
     def _step_tokens(self, tokens: float) -> int:
@@ -126,7 +129,7 @@ class Pretraining:
         size = 1 << max(0, min(best, math.floor(math.log2(tokens / REFERENCE_STEPS))))
         return size if self.for_gpus else min(size, CPU_STEP_TOKENS_MAX)
 
-    def _muon(self, steps: float) -> MuonSpec:
+    def muon(self, steps: float) -> MuonSpec:
         factor = min(1.0, REFERENCE_STEPS / steps) ** 0.25
         return replace(
             msgspec.convert(PRETRAINING["optimizer"], MuonSpec),

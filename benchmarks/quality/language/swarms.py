@@ -24,6 +24,7 @@ from benchmarks.quality.language.job import Job
 from benchmarks.quality.pretraining.replay import Replay
 from benchmarks.quality.pretraining.rows import stored_cycle
 from benchmarks.quality.pretraining.swarms import Member, Swarm
+from benchmarks.quality.pretraining.team import Turns
 from benchmarks.quality.pretraining.timing import Cycle
 from benchmarks.quality.trials import with_overrides
 from benchmarks.quality.worth.__main__ import set_up_trials
@@ -132,15 +133,12 @@ def curve_around(loss: float, tuned: Alone, trials: Trials, seed: int) -> dict[f
 
 
 def replay(swarm: Swarm, cycle: Cycle, spec: RunSpec) -> Outcome:
-    trainers = [small_job().trainer(spec) for _ in swarm.members]
-    for trainer in trainers:
-        trainer.reader = trainers[0].reader  # No two members then read the same sequence.
-    return Replay(swarm, cycle, trainers).run()
+    return Replay(swarm, cycle, spec, Turns(small_job().trainer(spec), len(swarm.members))).run()
 
 
 def swarm_outcome(members: int, spec: RunSpec, file: Path, description: str) -> tuple[Cycle, Outcome]:
     swarm = swarm_of(members)
-    cycle = stored_cycle(swarm, real_spec(), file)
+    cycle = stored_cycle(swarm, real_spec())
     return cycle, Trials(file).outcome(_key(spec, cycle), description, lambda: replay(swarm, cycle, spec))
 
 

@@ -1,9 +1,10 @@
 """Measure how many machines a swarm is worth in pretraining.
 
-    python -m benchmarks.quality.pretraining [--rows NAME ...] [--seeds N ...] [--recipe-4] [--set KEY=VALUE ...]
+    python -m benchmarks.quality.pretraining [--rows NAME ...] [--seeds N ...] [--rate X] [--set KEY=VALUE ...]
 
-Production nodes merge at real size for a few rotations. A replay then trains a tiny model at the measured times.
-Results are stored by their specs, so an interrupted run resumes. After changing the code, pass a new file to --kept.
+Production nodes merge at real size for a few rotations. A replay then trains a tiny model at the measured times,
+with the real model's number of steps. Results are stored by their specs, so an interrupted run resumes.
+After changing the code, pass a new file to --kept.
 """
 
 from __future__ import annotations
@@ -17,7 +18,7 @@ from benchmarks.quality.pretraining.report import Report
 from benchmarks.quality.pretraining.rows import ROWS
 from benchmarks.quality.worth.__main__ import set_up_trials
 
-SEEDS = (11, 12)
+SEEDS = (21, 22)
 """No default was chosen on these."""
 KEPT = Path("benchmarks/results/pretraining.jsonl")
 
@@ -26,7 +27,9 @@ def main(argv: Sequence[str] | None = None) -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawTextHelpFormatter)
     parser.add_argument("--rows", nargs="+", choices=ROWS, default=list(ROWS))
     parser.add_argument("--seeds", nargs="+", type=int, default=SEEDS, metavar="N")
-    parser.add_argument("--recipe-4", action="store_true", help="merge and decay as version 0.4 does")
+    parser.add_argument(
+        "--rate", type=float, help="the swarm's learning rate, relative to the planner's rule"
+    )
     parser.add_argument(
         "--set", nargs="+", default=[], metavar="KEY=VALUE", help="spec keys to change, as TOML"
     )
@@ -40,10 +43,7 @@ def main(argv: Sequence[str] | None = None) -> None:
     report = Report(arguments.kept, arguments.seeds)
     rows = {}
     for name in arguments.rows:
-        row = ROWS[name]
-        row = replace(
-            row, swarm=replace(row.swarm, has_recipe_4=arguments.recipe_4), changes=tuple(arguments.set)
-        )
+        row = replace(ROWS[name], changes=tuple(arguments.set), rate=arguments.rate or ROWS[name].rate)
         rows[name] = row
         report.add_swarm(name, row)
         if arguments.data_parallel:

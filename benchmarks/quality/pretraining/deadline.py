@@ -14,8 +14,9 @@ import trio
 from msgspec import UNSET
 from msgspec.structs import replace
 
-from benchmarks.quality.pretraining.baselines import trainer_of
+from benchmarks.quality.pretraining.jobs import TinyJob
 from benchmarks.quality.pretraining.swarms import Member, Swarm
+from benchmarks.quality.trials import with_overrides
 from benchmarks.quality.worth.__main__ import set_up_trials
 from gossamer.netsim.run.runner import simulating
 from gossamer.netsim.world.determinism import SimClock
@@ -33,7 +34,7 @@ ENDINGS = ("finish --in", "finish", "planned")
 
 
 def spec_for(ending: str, seed: int) -> RunSpec:
-    spec = PAIR.tiny_spec(seed, ["exchange.every_steps=4"])
+    spec = with_overrides(PAIR.with_real_merges(TinyJob().spec(seed)), ["exchange.every_steps=4"])
     spec = with_shared_data(spec, replace(spec.shared_data, swarm_epochs_max=UNSET))
     if ending != "planned":
         return spec
@@ -72,7 +73,7 @@ async def trial(spec: RunSpec, ending: str, step_s: float) -> tuple[float, float
             nursery,
             spec=spec,
             seed=spec.seed,
-            learners=lambda machine: trainer_of(spec, is_continued=False, peer=machine.peer),
+            learners=lambda machine: TinyJob().trainer(spec, machine.peer),
         )
         world.measures = []
         for _ in PAIR.members:
@@ -87,7 +88,7 @@ async def trial(spec: RunSpec, ending: str, step_s: float) -> tuple[float, float
 def main() -> None:
     set_up_trials()
     for seed in SEEDS:
-        step_s = PLANNED_S * PAIR.machines / PAIR.tiny_spec(seed).train.steps
+        step_s = PLANNED_S * PAIR.machines / TinyJob().spec(seed).train.steps
         for ending in ENDINGS:
             spec = spec_for(ending, seed)
             with simulating(seed):

@@ -1,9 +1,4 @@
-"""Train a swarm of tiny models at the times of a measured cycle, with the production trainer, codec and outer rule.
-
-The tiny model takes far fewer steps than the real one, so each stands for several real steps. The fastest members take
-theirs together. A slower member's step takes effect in equal parts, one for each of theirs, so that it has new
-progress as regularly as its real counterpart.
-"""
+"""Train a swarm of smaller models at the times of a measured cycle, with the production codec and outer rule."""
 
 from __future__ import annotations
 
@@ -20,7 +15,9 @@ from torch import Tensor
 from benchmarks.merge.stand_in import MBIT
 from benchmarks.quality.pretraining.baselines import CURVE_SHARES
 from benchmarks.quality.pretraining.global_model import GlobalModel
+from benchmarks.quality.pretraining.progress import Progress
 from benchmarks.quality.pretraining.swarms import Swarm
+from benchmarks.quality.pretraining.team import Team
 from benchmarks.quality.pretraining.timing import Cycle, Input, TimedMerge
 from benchmarks.quality.worth.store import Outcome
 from gossamer.common.size_policy import Scale
@@ -28,40 +25,27 @@ from gossamer.gossip.merge.messages import MergeRecord
 from gossamer.gossip.merge.rules.blob_sizes import Precision
 from gossamer.node.weights.pacing.intervals import MergeTraffic
 from gossamer.training.codecs.streaming import EncodedValues
-from gossamer.training.inner.trainer import Trainer
 from gossamer.training.outer.swarm_scaling import SwarmGain, scales_with_swarm
+from gossamer.training.spec.run_spec import RunSpec
 
 
 class _Member:
-    def __init__(self, trainer: Trainer, slowdown: int, model: GlobalModel) -> None:
-        self.trainer = trainer
+    def __init__(self, team: Team, number: int, model: GlobalModel) -> None:
         self.is_away = False
-        self._slowdown = slowdown
+        self._team = team
+        self._number = number
         self._model = model
-        self._untrained = trainer.save()
-        self._origin = trainer.read()
+        self._origin = model.weights
         """What its weights would be without the progress that it has yet to send."""
-        self._parts: list[Tensor] = []
         self._gain = SwarmGain(len(model.partitions.shards))
 
-    def advance(self, scheduled_step: int) -> None:
-        """Train for as long as one step of the fastest member takes."""
-        trainer = self.trainer
-        trainer.stage = (scheduled_step, scheduled_step)
-        trainer.swarm_gain = self._gain.at(trainer.step)
-        if self._slowdown == 1:
-            trainer.run_slice(1)
-            return
-        if not self._parts:
-            before = trainer.read()
-            trainer.run_slice(1)
-            self._parts = [(trainer.read() - before) / self._slowdown] * self._slowdown
-            trainer.write(before)
-        trainer.add_change(self._parts.pop())
+    @property
+    def gain(self) -> float:
+        return self._gain.at(self._team.steps[self._number])
 
     def contribute(self, partition: int, precision: Precision) -> EncodedValues:
         at = self._model.partitions.slice_of(partition)
-        sent = self._model.encode(self._origin[at], self.trainer.peek(at), precision)
+        sent = self._model.encode(self._origin[at], self._team.read(self._number, at), precision)
         self._origin[at] -= _decoded(sent, at)
         return sent
 
@@ -69,14 +53,16 @@ class _Member:
         at = self._model.partitions.slice_of(partition)
         if sent is not None:
             change = change + _decoded(sent, at)
-        self.trainer.add_change(change, at.start)
+        self._team.add(self._number, change, at)
         self._origin[at] += change
 
     def scale_with(self, record: MergeRecord) -> None:
         outer = self._model.recipe.outer
         if scales_with_swarm(outer.spec):
             self._gain.merged(
-                outer.weighting.for_scaling(record), self.trainer.step, outer.leading_share(record)
+                outer.weighting.for_scaling(record),
+                self._team.steps[self._number],
+                outer.leading_share(record),
             )
 
     def leave(self) -> None:
@@ -84,12 +70,9 @@ class _Member:
 
     def begin_as_successor(self) -> None:
         """Drop the unsent progress and the optimizer's state, but read on in the data."""
-        reader = self.trainer.reader
-        self.trainer.reader = None
-        self.trainer.load(self._untrained)
-        self.trainer.reader = reader
-        self.trainer.write(self._origin)
-        self._parts.clear()
+        whole = slice(0, len(self._origin))
+        self._team.add(self._number, self._origin - self._team.read(self._number, whole), whole)
+        self._team.restart(self._number)
         self.is_away = False
 
 
@@ -109,15 +92,14 @@ class _Round:
 
 
 class Replay:
-    def __init__(self, swarm: Swarm, cycle: Cycle, trainers: Sequence[Trainer]) -> None:
+    def __init__(self, swarm: Swarm, cycle: Cycle, spec: RunSpec, team: Team) -> None:
         self._swarm = swarm
         self._cycle = cycle
-        self._spec = trainers[0].spec
-        self.model = GlobalModel(self._spec, trainers[0].layout, trainers[0].read(), len(trainers))
-        self._members = [
-            _Member(trainer, member.slowdown, self.model)
-            for trainer, member in zip(trainers, swarm.members, strict=True)
-        ]
+        self._spec = spec
+        self._team = team
+        count = len(swarm.members)
+        self.model = GlobalModel(spec, team.layout, team.read(0, slice(0, team.layout.total)), count)
+        self._members = [_Member(team, number, self.model) for number in range(count)]
         self._events: list[tuple[float, int, Callable[[], None]]] = []
         self._order = itertools.count()
         self._curve: list[tuple[float, float]] = []
@@ -127,14 +109,17 @@ class Replay:
         schedule = self._scheduled_steps(step_s)
         end_s = len(schedule) * step_s
         for index, step in enumerate(schedule, 1):
-            self._at(index * step_s, self._train, step)
+            self._at(index * step_s, self._train, index, step)
         for repetition in range(math.ceil(end_s / self._cycle.duration_s)):
             self._plan_cycle(repetition * self._cycle.duration_s, end_s)
         time_s = end_s + self._final_merge_s()
         for share in CURVE_SHARES[:-1]:
             self._at(share * time_s, self._evaluate, share)
+        progress = Progress()
         while self._events:
-            heapq.heappop(self._events)[-1]()
+            at_s, _, action = heapq.heappop(self._events)
+            action()
+            progress.show(at_s / time_s)
         self._merge_finally()
         self._evaluate(1.0)
         return Outcome(
@@ -147,18 +132,19 @@ class Replay:
         )
 
     def _evaluate(self, share: float) -> None:
-        self._curve.append((share, self._members[0].trainer.evaluate(self.model.weights)))
+        self._curve.append((share, self._team.evaluate(self.model.weights)))
 
     def _scheduled_steps(self, step_s: float) -> list[int]:
         """Return the place in the schedule of each of the fastest member's steps, under the limit on the epochs."""
         schedule: list[int] = []
+        real = self._swarm.real_spec()
         step = 0.0
         while step < self._spec.train.steps:
             schedule.append(int(step))
             machines = self._swarm.machines
             if len(schedule) * step_s % self._cycle.duration_s < self._cycle.away_s:
                 machines -= 1 / self._swarm.members[-1].slowdown
-            step += machines * self._spec.epochs_for(1) / self._spec.epochs_for(machines)
+            step += machines * real.epochs_for(1) / real.epochs_for(machines)
         return schedule
 
     def _at(self, time_s: float, action: Callable[..., None], *arguments: object) -> None:
@@ -173,18 +159,33 @@ class Replay:
             self._at(start_s + self._cycle.away_s, self._members[-1].begin_as_successor)
 
     def _plan_merge(self, merge: TimedMerge, start_s: float) -> None:
-        shards = self.model.partitions.shards
-        round_ = _Round([at for shard in merge.shards for at in shards[shard]], merge.inputs)
+        round_ = self._round_of(merge)
         for each in merge.inputs:
             self._at(start_s + each.encoded_s, self._contribute, round_, each.member)
         self._at(start_s + min(merge.adopted_s), self._decide, round_)
         for member, adopted_s in enumerate(merge.adopted_s):
             self._at(start_s + adopted_s, self._adopt, round_, member)
 
-    def _train(self, step: int) -> None:
-        for member in self._members:
-            if not member.is_away:
-                member.advance(step)
+    def _round_of(self, merge: TimedMerge) -> _Round:
+        shards = self.model.partitions.shards
+        return _Round([at for shard in merge.shards for at in shards[shard]], merge.inputs)
+
+    def merge_at_once(self, merge: TimedMerge) -> None:
+        round_ = self._round_of(merge)
+        for each in merge.inputs:
+            self._contribute(round_, each.member)
+        self._decide(round_)
+        for member in range(len(self._members)):
+            self._adopt(round_, member)
+
+    def _train(self, tick: int, scheduled_step: int) -> None:
+        """A tick lasts for one step of the fastest member."""
+        gains = {
+            number: member.gain
+            for number, member in enumerate(self._members)
+            if not member.is_away and tick % self._swarm.members[number].slowdown == 0
+        }
+        self._team.step(gains, scheduled_step)
 
     def _contribute(self, round_: _Round, member: int) -> None:
         for partition in round_.partitions:

@@ -17,7 +17,7 @@ from gossamer.netsim.run.worth import worth_of
 SHORTER = (1.0, 0.6, 0.35, 0.2)
 LONGER = (1.0, 1.5, 2.25, 3.4)
 """The lengths of one machine's runs, as multiples of the default."""
-FIRST_BATCH = 2.0
+FIRST_BATCH, FIRST_RATE = 8.0, 1.0
 """The search starts here, because the written batch is that of one member among several."""
 
 
@@ -31,10 +31,11 @@ class Report:
 
     def add_swarm(self, name: str, row: Row) -> None:
         outcomes = [row.outcome(name, seed, self._file) for seed in self._seeds]
-        cycle = row.cycle(self._file)
+        cycle, spec = row.cycle(), row.spec(0)
         details = [
-            f"{fmean(each.merges for each in outcomes):,.0f}",
+            f"{fmean(each.merges for each in outcomes) / spec.model_shards:,.0f}",
             f"{fmean(each.bytes_per_member for each in outcomes) / 1e9:.1f}",
+            f"{spec.model_shards * cycle.interval_s * cycle.busy_share * spec.train.steps / row.alone_s:.1f}",
             f"{cycle.interval_s:.0f}",
             f"{cycle.delay_s:.0f}",
             f"{fmean(each.rejected_share for each in outcomes):.2%}",
@@ -44,8 +45,8 @@ class Report:
     def add_data_parallel(self, name: str, row: Row) -> None:
         """All machines together read one machine's tokens, each in batches of a member's size."""
         machines = row.swarm.machines
-        parallel = Baseline(row.model, row.is_continued, batch=machines).with_best_rate(self._trials)
-        time_s = row.swarm.alone_s / machines
+        parallel = Baseline(row.job, batch=machines, rate=FIRST_RATE).with_best_rate(self._trials)
+        time_s = row.alone_s / machines
         outcomes = [Outcome(loss=parallel.loss(self._trials, seed), time_s=time_s) for seed in self._seeds]
         self._add(f"{name}, data-parallel", row, outcomes, [])
 
@@ -71,7 +72,7 @@ class Report:
         def loss_at(length: float) -> float:
             baseline = replace(tuned, length=length)
             self._alone[baseline] = [baseline.loss(self._trials, seed) for seed in self._seeds]
-            return curve.setdefault(length * row.swarm.alone_s, fmean(self._alone[baseline]))
+            return curve.setdefault(length * row.alone_s, fmean(self._alone[baseline]))
 
         for length in SHORTER:
             if loss_at(length) >= max(losses):
@@ -82,7 +83,7 @@ class Report:
         return curve
 
     def _tuned(self, row: Row) -> Baseline:
-        first = Baseline(row.model, row.is_continued, batch=FIRST_BATCH)
+        first = Baseline(row.job, batch=FIRST_BATCH, rate=FIRST_RATE)
         return first.with_best_rate_and_batch(self._trials)
 
     def plot(self, rows: Mapping[str, Row], file: Path) -> None:
@@ -97,7 +98,7 @@ class Report:
         for length in LONGER:
             baseline = replace(self._tuned(job), length=length)
             outcomes = [baseline.outcome(self._trials, seed) for seed in self._seeds]
-            alone.append(Curve.mean_of("One machine", outcomes, length * job.swarm.alone_s))
+            alone.append(Curve.mean_of("One machine", outcomes, length * job.alone_s))
             if all(alone[-1].losses[-1] <= each.losses[-1] for each in swarms):
                 break
         draw(alone, swarms, file)
@@ -109,8 +110,9 @@ class Report:
             "Loss by seed",
             "Worth",
             "By seed",
-            "Merges",
+            "Rotations",
             "GB sent",
+            "Steps per rotation",
             "Interval, s",
             "Delay, s",
             "Rejected",
@@ -118,13 +120,12 @@ class Report:
         swarms = [cells + [""] * (len(header) - len(cells)) for cells in self._rows]
         alone = [
             [
-                f"width {each.model.width}" + ", continued" * each.is_continued,
                 *(f"{factor:g}" for factor in (each.length, each.batch, each.rate)),
                 _listed(losses),
             ]
             for each, losses in self._alone.items()
         ]
-        alone_header = ["One machine", "Length", "Batch", "Rate", "Loss by seed"]
+        alone_header = ["One machine's length", "Batch", "Rate", "Loss by seed"]
         return f"{as_markdown([header, *swarms])}\n\n{as_markdown([alone_header, *sorted(alone)])}"
 
 

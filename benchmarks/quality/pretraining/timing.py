@@ -31,7 +31,6 @@ from gossamer.netsim.world.network import LinkModel, open_sim_network
 from gossamer.netsim.world.patching import replace_method
 from gossamer.netsim.world.world import SimMachine, World
 from gossamer.node.costs import Costs
-from gossamer.node.home.traffic_count import DAY_S, LIMITS, Allowance
 from gossamer.training.outer.state import merge_partitions
 from gossamer.training.spec.run_spec import RunSpec, run_id
 
@@ -181,11 +180,6 @@ class _Recorder:
         await world.switch_on(machine.number, bootstrap=[each.number for each in world.up()]).wait()
         self._member_of[machine.peer] = member
         self._nodes.append(node := node_of(machine))
-        if self._swarm.bytes_per_day:
-            daily = [limit for limit in LIMITS if limit.period == "day"]
-            node.contact.allowances = [
-                Allowance(each, int(self._swarm.bytes_per_day), 0, DAY_S) for each in daily
-            ]
         self._watch(node.mode.merge_host, member)
 
     def _watch(self, host: Any, member: int) -> None:

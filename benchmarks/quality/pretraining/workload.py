@@ -39,8 +39,6 @@ class Code:
 
     package: str
     version: str
-    part: tuple[int, int] = (0, 1)
-    """The index of a contiguous part, and the number of parts."""
 
     def documents(self) -> list[str]:
         found = importlib.metadata.distribution(self.package)
@@ -48,14 +46,11 @@ class Code:
             sys.exit(f"this benchmark trains on one release: pip install {self.package}=={self.version}")
         files = [file for file in found.files or () if file.suffix == ".py" and "tests" not in file.parts]
         text = "".join(file.read_text() for file in sorted(files, key=str))
-        index, parts = self.part
-        size = min(len(text), TEXT_CHARACTERS) // parts
-        starts = range(index * size, (index + 1) * size, DOCUMENT_CHARACTERS)
+        starts = range(0, min(len(text), TEXT_CHARACTERS), DOCUMENT_CHARACTERS)
         return [text[at : at + DOCUMENT_CHARACTERS] for at in starts]
 
     def file(self) -> Path:
-        index, parts = self.part
-        file = FOLDER / f"{self.package}-{self.version}-{index + 1}-of-{parts}.jsonl"
+        file = FOLDER / f"{self.package}-{self.version}.jsonl"
         if not file.exists():
             FOLDER.mkdir(exist_ok=True)
             lines = "".join(json.dumps({"text": text}) + "\n" for text in self.documents())
@@ -63,11 +58,7 @@ class Code:
         return file
 
 
-SYMPY, NETWORKX = Code("sympy", "1.14.0"), Code("networkx", "3.6.1")
-
-
-def code_for(*, is_continued: bool) -> Code:
-    return NETWORKX if is_continued else SYMPY
+SYMPY = Code("sympy", "1.14.0")
 
 
 @dataclass(frozen=True, slots=True)
@@ -87,7 +78,6 @@ class Llama:
 
 
 TINY = Llama(32)
-WIDE = Llama(48)
 
 
 def _write_model(folder: Path, width: int) -> None:
@@ -111,13 +101,14 @@ def _write_model(folder: Path, width: int) -> None:
     ).save_pretrained(folder)
 
 
-def trainer_of(
-    spec: RunSpec, llama: Llama, code: Code, start: torch.Tensor | None, peer: str = ""
-) -> WorthTrainer:
-    """Return the production trainer, with the weights ``start``, or else random ones that the seed determines."""
-    model = HuggingFaceSpec(context=CONTEXT, files="0" * 64, files_bytes=1, parameters=llama.parameters)
-    pretrained, seed = Pretrained.read(llama.folder()), b"%d" % spec.seed
-    data = DataLocation(code.file(), cache=FOLDER / "tokens")
+def trainer_of(spec: RunSpec, peer: str = "") -> WorthTrainer:
+    """Return the production trainer, with random weights that the seed determines."""
+    assert isinstance(spec.model, HuggingFaceSpec)
+    model = HuggingFaceSpec(
+        context=spec.model.context, files="0" * 64, files_bytes=1, parameters=TINY.parameters
+    )
+    pretrained, seed = Pretrained.read(TINY.folder()), b"%d" % spec.seed
+    data = DataLocation(SYMPY.file(), cache=FOLDER / "tokens")
     torch.manual_seed(spec.seed)
     task = LanguageTask(
         msgspec.structs.replace(spec, model=model), pretrained, data, part=None, seed=seed, device=CPU
@@ -125,6 +116,4 @@ def trainer_of(
     use_fast_llama(task.model)
     trainer = WorthTrainer(spec, task, run=seed, peer=peer)
     trainer.evaluated_bytes = HELD_OUT_BYTES
-    if start is not None:
-        trainer.write(start)
     return trainer

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import fcntl
 import sys
 import tempfile
 import time
@@ -11,6 +10,7 @@ from pathlib import Path
 
 import msgspec
 from blake3 import blake3
+from filelock import FileLock
 
 from benchmarks.quality.worth.workloads import Workload, data_path
 from benchmarks.stored_results import ResultStore, StoredRow
@@ -53,8 +53,7 @@ class Trials:
             return row.outcome
         locks = Path(tempfile.gettempdir()) / "gossamer-worth-locks"
         locks.mkdir(exist_ok=True)
-        with (locks / key).open("w") as lock:
-            fcntl.flock(lock, fcntl.LOCK_EX)
+        with FileLock(locks / key):
             self._store = ResultStore(self._file, TrialRow)
             row = self._store.get(key) or self._store.add(run_trial(key, description, run))
         return row.outcome

@@ -11,15 +11,17 @@ from pathlib import Path
 
 import pytorch_lightning
 import torch
+from datasets import Dataset
 from safetensors.torch import save_file
 from transformers import EarlyStoppingCallback, Trainer, TrainerCallback, TrainingArguments
-from trl import DPOTrainer, GRPOTrainer  # noqa: F401
+from trl import DPOTrainer, GRPOTrainer, SFTConfig, SFTTrainer  # noqa: F401
 
 import gossamer.lightning
 import gossamer.transformers
 from gossamer.cli.main import main
 from gossamer.node.trainer.endpoint import REPORT_S
 from gossamer.node.trainer.program_handle import STALLED_S
+from tests.callbacks import tiny_chat
 from tests.preloaded.client import popen_through
 
 WAIT_S = 120
@@ -139,21 +141,38 @@ class Course:
             self._is_validating.set()
             assert self._has_joined.wait(WAIT_S)
 
-    def save(self, model):
-        save_file({"weight": model.weight.detach(), "steps": torch.tensor(self.steps)}, "result.safetensors")
+    def save(self, weight):
+        save_file({"weight": weight.detach(), "steps": torch.tensor(self.steps)}, "result.safetensors")
+
+
+class Following(TrainerCallback):
+    def __init__(self, course):
+        self._course = course
+
+    def on_step_begin(self, *_, **__):
+        self._course.begin_step()
 
 
 def epochs_of_trainer(where, course):
-    class Following(TrainerCallback):
-        def on_step_begin(self, *_, **__):
-            course.begin_step()
-
     arguments = TrainingArguments(
         "out", num_train_epochs=EPOCHS, per_device_train_batch_size=1, learning_rate=0.05, use_cpu=True
     )
-    model, callbacks = Constant(), [gossamer.transformers.SwarmCallback(where), Following()]
+    model, callbacks = Constant(), [gossamer.transformers.SwarmCallback(where), Following(course)]
     Trainer(model, arguments, train_dataset=course.data(), callbacks=callbacks).train()
-    course.save(model)
+    course.save(model.weight)
+
+
+def epochs_of_trl(where, course):
+    arguments = SFTConfig(
+        "out", num_train_epochs=EPOCHS, per_device_train_batch_size=1, use_cpu=True, bf16=False
+    )
+    data = Dataset.from_list([{"text": "1 2 3"} for _ in course.data()])
+    callbacks = [gossamer.transformers.SwarmCallback(where), Following(course)]
+    member = SFTTrainer(
+        tiny_chat.save_model(Path("model")), arguments, train_dataset=data, callbacks=callbacks
+    )
+    member.train()
+    course.save(member.model.model.norm.weight)
 
 
 def epochs_of_lightning(where, course):
@@ -174,4 +193,4 @@ def epochs_of_lightning(where, course):
         max_epochs=EPOCHS, accelerator="cpu", logger=False, callbacks=callbacks
     )
     member.fit(module, torch.utils.data.DataLoader(course.data()))
-    course.save(model)
+    course.save(model.weight)

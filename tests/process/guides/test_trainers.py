@@ -134,7 +134,9 @@ def test_member_that_stops_early_and_loads_its_best_checkpoint_changes_only_its_
         torch.testing.assert_close(load_file(folder / "run.safetensors")["weight"], weight(other))
 
 
-@pytest.mark.parametrize("program", [members.epochs_of_trainer, members.epochs_of_lightning])
+@pytest.mark.parametrize(
+    "program", [members.epochs_of_trainer, members.epochs_of_lightning, members.epochs_of_trl]
+)
 def test_late_member_with_little_data_trains_for_the_rest_of_the_run(forking, run_pair, program):
     is_validating, has_joined = forking.Event(), forking.Event()
     courses = [[members.Course(is_founder, is_validating, has_joined)] for is_founder in (True, False)]
@@ -143,4 +145,4 @@ def test_late_member_with_little_data_trains_for_the_rest_of_the_run(forking, ru
     assert founder["steps"] == 240
     assert 10 <= late["steps"] <= 12
     assert torch.equal(founder["weight"], late["weight"])
-    assert founder["weight"][1:].ne(0).all()  # Only the late member's data moves these from zero.
+    assert founder["weight"][1:].ne(0).all()  # In the constant, only the late member's data moves these.

@@ -1,0 +1,1 @@
+"""What a swarm is worth with a real model, replayed on one GPU."""
