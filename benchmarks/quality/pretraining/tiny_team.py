@@ -19,6 +19,7 @@ from blake3 import blake3
 from torch import Tensor
 
 from benchmarks.quality.pretraining import workload
+from gossamer.training.data.batches.windows import IGNORE_INDEX
 from gossamer.training.inner.optimizers import EPSILON, rate_in_run
 from gossamer.training.inner.trainer import Trainer
 from gossamer.training.layout import ParameterLayout
@@ -83,9 +84,9 @@ class TinyTeam:
         """Return the tokens, their positions in their documents, and the targets."""
         assert self._trainer.reader is not None
         inputs, targets = self._trainer.task.batch_of(self._trainer.reader.take(sequences))
-        tokens, positions = inputs[:2]
-        if positions is None:
-            positions = torch.arange(tokens.shape[1]).expand_as(tokens)
+        tokens, positions, scored = inputs[:3]
+        if scored is not None:  # A batch with much padding lists only the targets that count.
+            targets = torch.full_like(tokens, IGNORE_INDEX).put_(scored, targets.long())
         return [each.long().contiguous() for each in (tokens, positions, targets)]
 
     def _settings(self, step: int, gain: float, scheduled_step: int) -> ctypes.Array[ctypes.c_float]:
