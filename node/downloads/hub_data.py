@@ -28,7 +28,6 @@ from gossamer.common.errors import Fix, GossamerError
 from gossamer.common.formatting import format_bytes
 from gossamer.common.system import shell
 from gossamer.common.system.files import link_or_copy, replace
-from gossamer.node.downloads.hub import cached_file, repository_cache
 from gossamer.node.downloads.hub_slices import SplitSlice, write_rows
 from gossamer.node.downloads.meter import counting_growth
 from gossamer.node.downloads.partial_downloads import without_partial_files
@@ -150,6 +149,8 @@ def log_unused(splits: Sequence[str]) -> None:
 
 def download_files(name: HubName, paths: Sequence[str], size: int) -> list[Path]:
     """Return the cached copies of ``paths``, which have ``size`` bytes, downloading them once. Raises HubDataError."""
+    from gossamer.node.downloads.hub import cached_file  # It imports trio.
+
     with explaining(name):
         import huggingface_hub
 
@@ -190,6 +191,8 @@ def _downloading(name: HubName, size: int) -> Iterator[None]:
 
 
 def _cache_of(name: HubName) -> Path:
+    from gossamer.node.downloads.hub import repository_cache  # It imports trio.
+
     return repository_cache("dataset", name.repository)
 
 
