@@ -142,7 +142,8 @@ class Agreement(BaseChecker):
     Two records in one round are allowed in two cases. The quorums of their electorates may be disjoint, at
     genesis or after a network partition so long that each side counts the other as absent. Or fewer than a
     quorum of the earlier record's electorate vote in the later one, because they gave up on the earlier
-    record as undecidable.
+    record as undecidable. A member that merged alone may also repeat a round after a flipped bit has destroyed
+    the only copy of its results.
 
     A promise or acceptance, with all results of the accepted record, is on disk before it is sent, and binds
     all later incarnations (Lamport, "Paxos Made Simple", 2001, section 2.2). Once a vote in another round has
@@ -160,9 +161,13 @@ class Agreement(BaseChecker):
         self._last_round: dict[int, bytes] = {}
         self._expiring: deque[tuple[float, AcceptorState, int]] = deque()
         """When each replaced vote stops binding, and its machine."""
+        self._damaged: set[str] = set()
+        """The members that have started from a disk with a flipped bit."""
 
     def attach(self, machine: MachineView, node: WeightsNode) -> None:
         chain = node.mode.merger.chain
+        if machine.disk.has_flipped_bits():
+            self._damaged.add(machine.peer)
 
         self.hook(chain.follow).after(lambda _, digest: self._check_committed(chain, digest))
         self.hook(node.mode.merger.member.write).after(
@@ -182,7 +187,8 @@ class Agreement(BaseChecker):
         for other, (ballot, theirs) in known.items():
             earlier, later = (theirs, members) if ballot < record.ballot else (members, theirs)
             must_meet = majority_of(members) + majority_of(theirs) > len(members | theirs)
-            if must_meet and len(earlier & later) >= majority_of(earlier):
+            is_only_copy_damaged = len(theirs) == 1 and theirs == members and theirs <= self._damaged
+            if must_meet and len(earlier & later) >= majority_of(earlier) and not is_only_copy_damaged:
                 self.fail(
                     f"records {short_hash(other)} and {short_hash(name)} are both committed"
                     f" in round {short_hash(record.parent)},"

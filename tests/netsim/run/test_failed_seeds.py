@@ -31,6 +31,10 @@ def test_an_earlier_offer_is_not_mistaken_for_a_final_one_of_equal_weight():
     assert run_latest(140038) == []
 
 
+def test_a_member_alone_merges_again_after_a_flipped_bit_has_destroyed_its_merge():
+    assert run_latest(150022) == []
+
+
 def test_an_offer_that_only_another_branch_has_merged_is_at_worst_repeated():
     """The member has kept those steps as unmerged, and no longer has the slot when the branches are combined."""
     others = [
