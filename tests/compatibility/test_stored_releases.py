@@ -175,7 +175,8 @@ def test_adapters_of_5fce951(unpack, ask):
     with resumed(ask, "lora-b", "--data", "more-chats.jsonl", step=286, merge=43) as (stored, status):
         assert status["last_merge"]["weights_hash"] == weights
         assert list(status["blocked"]) == ["12D3KooWCeJwggPof6WABPT2Z5QTxkKrQ2ugNAXqRg8RoG1yxvq1"]
-        assert status["rollback"]["merges"] == stored["rollback"]["merges"]
+        kept = [each | {"repair_voters": []} for each in stored["rollback"]["merges"]]
+        assert status["rollback"]["merges"] == kept
         assert status["curve"]["points"][:2] == stored["curve"]["points"]
         merges = {member["peer"]: member["merges"] for member in status["contributions"]["members"]}
         assert all(

@@ -332,7 +332,7 @@ def test_a_branch_without_a_friends_data_does_not_remain_the_best_merge():
         for mode in friends.modes:
             curve = mode.recorder.curve
             assert min(point.loss for point in curve.points) < curve.best.point.loss - 0.2
-            assert (curve.problem(), curve.better_merge()) == ("", None)
+            assert (curve.is_rising, curve.better_merge()) == (False, None)
 
     run(script, [2, 2], loss=lambda own, other: 3 - own / 100)
 
