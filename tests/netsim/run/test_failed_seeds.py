@@ -41,3 +41,12 @@ def test_an_offer_that_only_another_branch_has_merged_is_at_worst_repeated():
         each for each in run_latest(140011) if not each.what.startswith("has lost 0 steps and repeated")
     ]
     assert others == []
+
+
+@pytest.mark.parametrize(
+    ("seed", "known"),
+    [(150045, "has lost 1 steps and repeated 0"), (150082, "the final model lacks 6 of its steps")],
+    ids=["a step while a restart replaces the weights", "a few steps before a long sleep"],
+)
+def test_a_known_loss_does_not_grow(seed, known):
+    assert [each for each in run_latest(seed) if not each.what.startswith(known)] == []
