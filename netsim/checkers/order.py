@@ -167,7 +167,7 @@ class Agreement(BaseChecker):
     def attach(self, machine: MachineView, node: WeightsNode) -> None:
         chain = node.mode.merger.chain
         if machine.disk.has_flipped_bits():
-            self._damaged.add(machine.peer)
+            self._damaged.add(machine.identity.peer)
 
         self.hook(chain.follow).after(lambda _, digest: self._check_committed(chain, digest))
         self.hook(node.mode.merger.member.write).after(
