@@ -46,7 +46,7 @@ def test_an_offer_that_only_another_branch_has_merged_is_at_worst_repeated():
 @pytest.mark.parametrize(
     ("seed", "known"),
     [(150045, "has lost 1 steps and repeated 0"), (150082, "the final model lacks 6 of its steps")],
-    ids=["a step while a restart replaces the weights", "a few steps before a long sleep"],
+    ids=["a step while a restart replaces the weights", "one shard of a few steps in a merge made alone"],
 )
 def test_a_known_loss_does_not_grow(seed, known):
     assert [each for each in run_latest(seed) if not each.what.startswith(known)] == []
