@@ -1,9 +1,8 @@
 """Measures ``gossamer run --model`` from the command to its first step, for files of different sizes.
 
-    python -m benchmarks.data.first_step [--conversations 20000 1000000] [--trl 200000]
+    python -m benchmarks.data.first_step [--conversations 20000 1000000]
 
-The model is tiny, so the time is that of imports, planning and data. ``--trl`` also runs TRL's ``SFTTrainer`` on that
-many conversations, with its default preparation. Time and memory include all child processes.
+The model is tiny, so the time is that of imports, planning and data. Time and memory include all child processes.
 """
 
 from __future__ import annotations
@@ -36,17 +35,6 @@ TEMPLATE = (
     "{% for m in messages %}{{ m.role }}:\n{{ m.content }}<|endoftext|>{% endfor %}"
     "{% if add_generation_prompt %}assistant:\n{% endif %}"
 )
-WITH_TRL = """
-import pathlib, sys, datasets, peft, trl
-model, data = sys.argv[1:]
-config = trl.SFTConfig(
-    "out", max_steps=1, max_length=512, use_cpu=True, bf16=False, save_strategy="no", report_to="none"
-)
-records = datasets.load_dataset("json", data_files=data, split="train")
-trl.SFTTrainer(model, config, train_dataset=records, peft_config=peft.LoraConfig(task_type="CAUSAL_LM")).train()
-pathlib.Path("stepped").touch()
-sys.stdin.read()
-"""
 
 
 def write_conversations(path: Path, count: int) -> None:
@@ -114,28 +102,19 @@ def with_gossamer(model: Path, data: Path) -> str:
     return measure(["-m", "gossamer", "run", *options], data.parent, has_stepped)
 
 
-def with_trl(model: Path, data: Path) -> str:
-    return measure(["-c", WITH_TRL, str(model), str(data)], data.parent, (data.parent / "stepped").exists)
-
-
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--conversations", type=int, nargs="*", default=[20_000, 200_000, 1_000_000])
-    parser.add_argument("--trl", type=int, nargs="*", default=[200_000])
     options = parser.parse_args()
     model = model_folder(Shape(vocabulary=8192, context=512, width=32, layers=1, tokenizer_bytes=1 << 20), 0)
     (model / "chat_template.jinja").write_text(TEMPLATE, "utf-8")
-    for name, run, counts in (
-        ("Gossamer", with_gossamer, options.conversations),
-        ("TRL", with_trl, options.trl),
-    ):
-        for count in counts:
-            with tempfile.TemporaryDirectory(ignore_cleanup_errors=True) as folder:
-                write_conversations(data := Path(folder, "chats.jsonl"), count)
-                print(
-                    f"{name:<9}{count:>10,} in {data.stat().st_size / 1e6:3.0f} MB: {run(model, data)}",
-                    flush=True,
-                )
+    for count in options.conversations:
+        with tempfile.TemporaryDirectory(ignore_cleanup_errors=True) as folder:
+            write_conversations(data := Path(folder, "chats.jsonl"), count)
+            print(
+                f"{count:>10,} in {data.stat().st_size / 1e6:3.0f} MB: {with_gossamer(model, data)}",
+                flush=True,
+            )
 
 
 if __name__ == "__main__":

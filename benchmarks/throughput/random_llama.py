@@ -27,7 +27,6 @@ class LlamaShape(NamedTuple):
 
 
 LLAMA_3B = LlamaShape(vocabulary=32_000, width=3072, mlp_width=8192, layers=31, heads=24, key_value_heads=8)
-SMOLLM2_135M = LlamaShape(vocabulary=49_152, width=576, mlp_width=1536, layers=30, heads=9, key_value_heads=3)
 TINY_LLAMA = LlamaShape(vocabulary=512, width=32, mlp_width=64, layers=4, heads=2, key_value_heads=1)
 
 

@@ -78,7 +78,7 @@ class Rival:
         workload, spec = self._row.workload, setting.apply(self._row.spec(seed))
         probed = miniature_spec(workload, self._row.spec(SWEEP_SEED))
         key = trial_key(workload, spec, probe_digest(_probe, miniature(workload), probed))
-        description = f"{self._row.job}, alone, {setting}, seed {seed}"
+        description = f"{self._row.workload.title}, alone, {setting}, seed {seed}"
         loss = self._trials.outcome(key, description, partial(_train, workload, spec)).loss
         self.tried.setdefault(setting, {})[seed] = loss
         return loss
@@ -86,7 +86,7 @@ class Rival:
     def _with_best_rate(self, start: Setting) -> Setting:
         best = self._best(lambda index: replace(start, rate_index=index), start.rate_index, RATE_GRID)
         if best.rate_index in (RATE_GRID[0], RATE_GRID[-1]):
-            raise RuntimeError(f"{self._row.job}: the best rate is at the edge of RATE_GRID")
+            raise RuntimeError(f"{self._row.workload.title}: the best rate is at the edge of RATE_GRID")
         return best
 
     def _best(self, setting_at: Callable[[int], Setting], start: int, grid: range) -> Setting:

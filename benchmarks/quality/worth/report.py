@@ -30,7 +30,7 @@ class RowResult:
         row = self.row
         runs = self.outcomes
         return [
-            row.job,
+            row.workload.title,
             row.title,
             *map(self.worth_cell, seeds),
             f"{sum(row.speeds):.3g}",
@@ -59,6 +59,11 @@ def rival_table(results: Sequence[RowResult]) -> str:
             train = setting.apply(row.spec(1)).train
             size = f"{train.steps:,} × {train.batch * row.workload.model.context:,}"
             by_seed = ", ".join(f"{loss:.3f}" for loss in losses.values())
-            lines[row.job, setting] = [row.job, size, f"{setting.rate_factor:.2f}", by_seed]
+            lines[row.workload.title, setting] = [
+                row.workload.title,
+                size,
+                f"{setting.rate_factor:.2f}",
+                by_seed,
+            ]
     header = ["One machine", "Steps × tokens", "Multiple of the default rate", "Loss"]
     return as_markdown([header, *(lines[key] for key in sorted(lines))])

@@ -2,20 +2,19 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 
 from benchmarks.quality.worth.gpu_spec import gpu_spec
 from benchmarks.quality.worth.workloads import (
     FULL,
     LONG,
     SCRATCH,
-    SECOND_MODEL,
     SHORT,
     Workload,
     parameters_of,
     sized,
 )
-from gossamer.training.spec.defaults import default_run, fine_tuning_run, for_strangers
+from gossamer.training.spec.defaults import default_run, fine_tuning_run
 from gossamer.training.spec.models import GptSpec
 from gossamer.training.spec.run_spec import RunSpec
 
@@ -36,7 +35,6 @@ class Row:
     """The duration of a step at speed 1."""
     merged_values: int = 0
     """If set, merges cost the bytes of a model with this many trained values."""
-    is_public: bool = False
     seeds: tuple[int, ...] = (1, 2)
 
     @property
@@ -44,19 +42,13 @@ class Row:
         return f"{self.workload.name}/{self.variant}"
 
     @property
-    def job(self) -> str:
-        return self.workload.title + ", `--public`" * self.is_public
-
-    @property
     def alone_s(self) -> float:
         return self.spec(1).train.steps * self.step_s
 
     def spec(self, seed: int) -> RunSpec:
         if self.workload.conversations:
-            spec = gpu_spec(self.workload, seed=seed)
-        else:
-            spec = sized(_default_recipe(self.workload), self.workload, steps=self.workload.steps, seed=seed)
-        return for_strangers(spec) if self.is_public else spec
+            return gpu_spec(self.workload, seed=seed)
+        return sized(_default_recipe(self.workload), self.workload, steps=self.workload.steps, seed=seed)
 
 
 def _default_recipe(workload: Workload) -> RunSpec:
@@ -71,7 +63,9 @@ def _default_recipe(workload: Workload) -> RunSpec:
     )
 
 
-def _on_gpus(workload: Workload, *slowdowns: int, step_tokens: int = 2048) -> Row:
+def _on_gpus(
+    workload: Workload, *slowdowns: int, step_tokens: int = 2048, seeds: tuple[int, ...] = (1,)
+) -> Row:
     """Steps and merges take as long as an 8B model's with ``step_tokens``."""
     return Row(
         workload=workload,
@@ -80,18 +74,13 @@ def _on_gpus(workload: Workload, *slowdowns: int, step_tokens: int = 2048) -> Ro
         speeds=tuple(1 / each for each in slowdowns),
         step_s=step_tokens / TOKENS_PER_S_8B,
         merged_values=ADAPTER_VALUES_8B,
-        seeds=(1, 2) if workload is LONG else (1,),
+        seeds=seeds,
     )
 
 
 PUBLISHED_ROWS = (
-    _on_gpus(LONG, 1, 1, 1, 1),
-    _on_gpus(LONG, 1, 1),
-    _on_gpus(LONG, 1, 2, 3, 6),
+    _on_gpus(LONG, 1, 1, 1, 1, seeds=(1, 2)),
     _on_gpus(LONG, 1, 6, 6),
-    _on_gpus(LONG, 1, 6),
-    replace(_on_gpus(LONG, 1, 6, 6), variant="public", is_public=True, seeds=(1,)),
-    _on_gpus(SECOND_MODEL, 1, 6, 6),
     _on_gpus(SHORT, 1, 1, 1, 1, step_tokens=512),
 )
 ROWS = (

@@ -92,19 +92,6 @@ LONG = Workload(
     evaluated_bytes=HELD_OUT_BYTES,
 )
 SHORT = replace(LONG, name="short", title="pythia-14m, short", conversations=300)
-SECOND_MODEL = replace(
-    LONG,
-    name="distilgpt2",
-    title="distilgpt2",
-    model=HuggingFaceSpec(
-        name="distilbert/distilgpt2",
-        revision="2290a62682d06624634c1f46a6ad5be0f47f38aa",
-        lora=LoraSpec(),
-        context=32,
-    ),
-    conversations=150,
-    evaluated_bytes=32 << 10,
-)
 CODE_14M = Workload(
     name="14m-code", title="pythia-14m, LoRA, code", model=_pythia(lora=True), source="stdlib", steps=200
 )

@@ -9,11 +9,11 @@ import transformers
 import trio
 from msgspec.structs import replace
 
-from benchmarks.throughput.muon_loop import MuonLoop
 from gossamer.node.base.base import spec_based_on
 from gossamer.training.spec.recipe_rules import LATEST
 from gossamer.training.spec.run_spec import parse_run_spec
 from tests.devices.runs import Run, relative_error
+from tests.training.inner.muon_loop import MuonLoop
 from tests.training.tiny_models import CONFIGS, save_model
 
 STEPS = 40
