@@ -59,6 +59,7 @@ nav:
       - Commands: CLI.md
       - Run spec: RUN-SPEC.md
       - Settings: SETTINGS.md
+      - Supported models: MODELS.md
       - API: API.md
       - Compatibility: COMPATIBILITY.md
       - Changelog: CHANGELOG.md

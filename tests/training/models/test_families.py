@@ -1,4 +1,4 @@
-"""Every model family in docs/FINE-TUNING.md goes through inspection, training, the packing probe and both exports."""
+"""Every model family in docs/MODELS.md goes through inspection, training, the packing probe and both exports."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ from gossamer.training.spec.run_spec import RunSpec
 from gossamer.training.spec.sections import AdamWSpec, TextDataSpec, TrainSpec
 from tests.training.families import FAMILIES
 
-MANUAL = Path(__file__).parents[3] / "docs" / "FINE-TUNING.md"
+MANUAL = Path(__file__).parents[3] / "docs" / "MODELS.md"
 CARD = ModelCard(run="families", run_id="ab12", data="examples", tokens=1)
 DOCUMENTS = [torch.arange(10, 17), torch.arange(40, 43), torch.arange(70, 76)]
 TOKENS = torch.cat(DOCUMENTS)[None]
@@ -103,7 +103,7 @@ def assert_only_the_decoder_changed(base: Path, tuned: Path) -> None:
 
 
 def documented() -> dict[str, list[str]]:
-    section = MANUAL.read_text().split("### Model families")[1]
+    section = MANUAL.read_text().split("## Model families")[1]
     table = section[section.index("| Family |") :].split("\n\n")[0]
     rows = [[cell.strip() for cell in line.strip("|").split("|")] for line in table.splitlines()[2:]]
     return {row[0]: row[1:] for row in rows}
