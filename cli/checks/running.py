@@ -53,7 +53,7 @@ def _judge_status(status: NodeStatus) -> Finding:
         why = "the node may not make progress until this is resolved"
         fix = "gossamer peers    gossamer status --watch"
     elif status.reach == "private" and not status.relays:
-        why = "two members that both cannot be dialled cannot connect, so merges miss one of them"
+        why = "two members that both cannot be dialed cannot connect, so merges miss one of them"
         fix = (
             "forward the port on the router, or keep a reachable machine in the swarm;"
             " there: gossamer join 'INVITE' --bootstrap-only"

@@ -122,12 +122,12 @@ class TokenRequest:
             left_out=lambda: opened.left_out,
         )
         summary = (
-            f"{pluralize(report.files, 'file')}, {format_bytes(data.train.size)} in {pluralize(shards, 'shard')}:"
+            f"{pluralize(report.files, 'file')}, {format_bytes(data.train.size)} in {pluralize(shards, 'excerpt')}:"
             f" about {float(f'{sequences.tokens:.2g}'):,.0f} {'tokens' if encoder else 'bytes'} to learn from,"
             f" {format_bytes(held_out.held_out_bytes)} held out"
         )
         if remarks := "; ".join(report.remarks()):
-            summary += f"; up to the first shard: {remarks}"
+            summary += f"; up to the first excerpt: {remarks}"
         return MemberTokens(sequences, sample, held_out, summary, opened.length_warning())
 
     def _open_mixture(self, source: Source, encoder: Encoder) -> MemberTokens:
@@ -211,7 +211,7 @@ class _OpenShards:
 
     def length_warning(self) -> tuple[str, str] | None:
         warning = self.sample.length_warning(self._context)
-        return warning and (f"in the first shard, {warning[0]}", warning[1])
+        return warning and (f"in the first excerpt, {warning[0]}", warning[1])
 
     def as_ingredient(self, source: MixedSource) -> Ingredient:
         shards, prepare = self.data.train, lru_cache(SAMPLE_SHARDS)(self.prepare)

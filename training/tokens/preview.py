@@ -169,7 +169,7 @@ def _count_shards(
             notes |= dict.fromkeys(shard.template_remarks(encoder.template) if encoder else ())
         held_out = tokenizer.held_out(location.held_out.bytes_max or 0).counts(context).held_out_tokens
     if counted < len(data.train):
-        notes[f"these counts cover {counted} of {len(data.train):,} shards, each a sample of the data"] = None
+        notes[f"these counts cover {counted} of {len(data.train):,} excerpts of the data"] = None
     if source == "jsonl" and not is_large:
         held = set(tokenizer.pin.held_keys().keys)
         passages = passages_of(_documents(source, location), tokenizer.pin.whole_max)

@@ -196,7 +196,7 @@ class Shards:
 def _bounded(documents: Iterator[Document]) -> list[Document]:
     too_large = DataError(
         "the data holds far more text than the size of its files suggests",
-        why=f"one shard expands to more than {format_bytes(SHARD_TEXT_BYTES_MAX)}",
+        why=f"one excerpt expands to more than {format_bytes(SHARD_TEXT_BYTES_MAX)}",
         fix="use it uncompressed, as .jsonl or .txt files",
     )
     return list(bounded(documents, SHARD_TEXT_BYTES_MAX, too_large))
