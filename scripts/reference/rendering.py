@@ -123,11 +123,15 @@ def bounds_text(
     return "".join(f", {words} {number(value)}" for words, value in bounds.items() if value is not None)
 
 
-def number(value: float) -> str:
-    """Format a number, writing large powers of two as such."""
+def number(value: float, *, powers_above: int = 1 << 16) -> str:
+    """Format a number exactly, writing large powers of two and of ten as such."""
+    if value < 0:
+        return f"-{number(-value, powers_above=powers_above)}"
     if value != int(value):
         return f"{value:g}"
     integer = int(value)
-    return (
-        f"2^{integer.bit_length() - 1}" if integer > 1 << 16 and integer.bit_count() == 1 else f"{integer:,}"
-    )
+    if integer > powers_above and integer.bit_count() == 1:
+        return f"2^{integer.bit_length() - 1}"
+    if integer > powers_above and str(integer).rstrip("0") == "1" and integer >= 10**6:
+        return f"10^{len(str(integer)) - 1}"
+    return f"{integer:,}"

@@ -213,4 +213,4 @@ def test_documented_test_vectors() -> None:
     assert f"move by {', '.join(map(str, moves))}" in PROTOCOL
     (written,) = re.findall(r"```toml\n(.*?)```", PROTOCOL, re.DOTALL)
     assert f"`{plain.run_id_of(tomllib.loads(written)).hex()}`" in PROTOCOL
-    assert parse_run_spec(written) == load_run_spec(ROOT / "examples" / "one_byte.toml")
+    assert parse_run_spec(written) == parse_run_spec('name = "run"')

@@ -5,7 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 
 from gossamer.gossip.messages import GossipMessage
-from scripts.reference.protocol import MODULES, table, updated
+from scripts.reference.protocol import EXPLAINED, MODULES, table, updated
 
 DOCUMENT = Path(__file__).parents[2] / "docs" / "PROTOCOL.md"
 
@@ -29,6 +29,14 @@ def test_every_message_is_in_the_table():
     rows = table()
     assert len(messages()) > 70
     assert [kind for kind in messages() if f"| `{kind.__struct_config__.tag}`" not in rows] == []
+
+
+def test_only_existing_messages_are_listed_as_explained():
+    assert set(EXPLAINED) <= {kind.__struct_config__.tag for kind in messages()}
+
+
+def test_bounds_are_not_rounded():
+    assert f"`finish_in_s`?: float above 0 to {366 * 86400:,}" in table()
 
 
 def test_every_message_is_frozen_and_refuses_unknown_fields():
