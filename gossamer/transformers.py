@@ -46,9 +46,9 @@ class SwarmCallback(BaseCallback, TrainerCallback):  # type: ignore[misc]
     Args:
         where: An invite or a run id, to join a run. Or a name, to start a run or to resume it.
         reseed: Whether to give this member its own random seeds and its own order of the training data, so that
-            members with the same script and data train on different batches. Data that is not shuffled keeps its
-            batches, and is read from another starting point. A member that starts a run alone is never reseeded,
-            and an `IterableDataset` keeps its order.
+            members with the same script and data train on different batches. Data that is not shuffled is read from
+            another starting point. A member that starts a run alone is never reseeded, and an `IterableDataset` keeps
+            its order.
         exit_wait_s: How long to wait for the other members after the last step, in seconds.
         **options: Keyword arguments of `gossamer.Swarm`, such as `home`, `private` and `wait_for`.
 

@@ -17,7 +17,7 @@ from msgspec.structs import replace
 from gossamer.cli.commands.log import WORK_TIMEOUT_S
 from gossamer.cli.common import CommandContext, path_option
 from gossamer.cli.inputs.chat_input import checked_text, read_piped, read_typed, read_unedited
-from gossamer.cli.inputs.run_ids import find_run
+from gossamer.cli.inputs.run_ids import StoredRun, find_run
 from gossamer.cli.inputs.weights import (
     MODEL_HELP,
     WEIGHTS_NAMES,
@@ -65,14 +65,7 @@ class ModelOptions:
             help="Chat with an exported folder, or a model on the Hugging Face hub, instead of this home's run.",
         ),
     ] = None
-    run: Annotated[
-        str | None,
-        typer.Option(
-            "--run",
-            metavar="RUN",
-            help="Run to chat with, by its name or at least 8 digits of its id. Defaults to the last run of this home.",
-        ),
-    ] = None
+    run: StoredRun = None
     base: Annotated[
         Path | None,
         path_option(

@@ -11,7 +11,7 @@ import typer
 from gossamer.cli.commands.log import WORK_TIMEOUT_S
 from gossamer.cli.common import CommandContext
 from gossamer.cli.custom_runs import refuse_custom_run
-from gossamer.cli.inputs.run_ids import check_is_current, find_run
+from gossamer.cli.inputs.run_ids import StoredRun, check_is_current, find_run
 from gossamer.cli.inputs.weights import (
     MODEL_HELP,
     WEIGHTS_NAMES,
@@ -31,14 +31,7 @@ def evaluate(
     bytes_max: Annotated[
         int | None, typer.Option("--bytes", min=1, help="Maximum bytes of held-out data to evaluate on.")
     ] = None,
-    run: Annotated[
-        str | None,
-        typer.Option(
-            "--run",
-            metavar="RUN",
-            help="Run to evaluate, by its name or at least 8 digits of its id. Defaults to the last run of this home.",
-        ),
-    ] = None,
+    run: StoredRun = None,
 ) -> None:
     """Measure the model's loss on held-out data.
 

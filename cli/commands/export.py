@@ -15,7 +15,7 @@ from rich.markup import escape
 from gossamer.cli.commands.control import Which
 from gossamer.cli.common import CommandContext, path_option
 from gossamer.cli.custom_runs import custom_spec
-from gossamer.cli.inputs.run_ids import find_run
+from gossamer.cli.inputs.run_ids import StoredRun, find_run
 from gossamer.cli.inputs.settings import data_settings
 from gossamer.cli.inputs.weights import weights_kind
 from gossamer.cli.views.advice import display_path
@@ -77,14 +77,7 @@ def export(
             help="Quantize a GGUF file to 8 bits, about half its 16-bit size.",
         ),
     ] = None,
-    run: Annotated[
-        str | None,
-        typer.Option(
-            "--run",
-            metavar="RUN_ID",
-            help="Run to export, by its name or at least 8 digits of its id. Defaults to the last run of this home.",
-        ),
-    ] = None,
+    run: StoredRun = None,
     branch: Annotated[
         int | None,
         typer.Option(

@@ -24,7 +24,7 @@ from gossamer.cli.inputs.new_run_options import (
     TrafficOption,
     checked_learning_rate,
 )
-from gossamer.cli.inputs.run_ids import find_run
+from gossamer.cli.inputs.run_ids import StoredRun, find_run
 from gossamer.cli.inputs.settings import PlanningFlags
 from gossamer.cli.inputs.weights import WeightsChoice, weights_kind
 from gossamer.common.system import shell
@@ -128,14 +128,7 @@ def continue_last(
     ] = None,
     traffic: TrafficOption = None,
     epsilon: EpsilonOption = None,
-    run: Annotated[
-        str | None,
-        typer.Option(
-            "--run",
-            metavar="RUN_ID",
-            help="Run to continue, by its name or at least 8 digits of its id. Defaults to the last run of this home.",
-        ),
-    ] = None,
+    run: StoredRun = None,
     which: Annotated[
         WeightsChoice,
         typer.Option(

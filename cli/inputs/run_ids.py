@@ -16,6 +16,14 @@ if TYPE_CHECKING:
 LISTED_MAX = 20
 ID = "[0-9a-fA-F]{8,64}"
 
+StoredRun = Annotated[
+    str | None,
+    typer.Option(
+        "--run",
+        metavar="RUN",
+        help="Run to use, by its name or at least 8 digits of its id. Defaults to the last run of this home.",
+    ),
+]
 RunningRun = Annotated[
     str | None,
     typer.Option(

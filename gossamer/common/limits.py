@@ -16,8 +16,7 @@ class Limits:
     peers_max: int = 64
     """Maximum number of connected peers."""
     peers_inbound_max: int = 56
-    """Maximum number of peers with inbound connections, which leaves slots for the node's own dials. When they are
-    all taken, a peer from the most crowded IP range is evicted."""
+    """Maximum number of peers with inbound connections, which leaves slots for the node's own dials."""
     streams_per_peer_max: int = 32
     """Maximum number of inbound streams that one peer may have open."""
     dial_timeout_s: float = 10.0
@@ -31,8 +30,8 @@ class Limits:
     peer_silence_s: float = 12.0
     """Seconds without any data or ping reply after which a peer is disconnected."""
     receive_window_bytes: int = 1 << 20
-    """Maximum unread bytes per stream (at least 256 KiB). A peer that sends more is disconnected. On a fast link
-    the window of a blob fetch grows by 12 MiB."""
+    """Maximum unread bytes per stream (at least 256 KiB). A peer that sends more is disconnected. A fast blob
+    fetch gets 12 MiB more."""
     peer_events_max: int = 256
     """Maximum number of unread connection events per subscriber. Beyond it the oldest is dropped."""
 
@@ -48,7 +47,7 @@ class Limits:
     relay_circuit_bytes_max: int = 4 << 30
     """Bytes, in both directions together, after which a relayed circuit is closed. It may be reopened."""
     relay_circuit_s_max: float = 6 * 3600.0
-    """Seconds after which a relayed circuit is closed. It may be reopened."""
+    """Seconds after which a relayed circuit is closed."""
 
     # messages
     frame_bytes_max: int = 1 << 20
@@ -66,53 +65,72 @@ class Limits:
     notices_per_author_max: int = 8
     """Maximum number of signed registers stored per member."""
     notices_per_swap_max: int = 256
-    """Maximum number of signed registers requested in one anti-entropy exchange."""
+    """Maximum number of signed registers requested in one sync."""
     addresses_per_peer_max: int = 8
-    """Maximum number of addresses that are announced, stored or dialled per peer."""
+    """Maximum number of addresses that are announced, stored or dialed per peer."""
     address_chars_max: int = 256
     """Maximum length of a multiaddr in characters."""
     address_book_max: int = 4096
     """Maximum number of peers in the address book."""
     links_target: int = 8
-    """Number of neighbours that a node tries to stay connected to."""
+    """Number of neighbors that a node tries to stay connected to."""
 
     # blobs
     shard_bytes_max: int = 8 << 30
-    """Maximum size of one blob in bytes. Fits the initial weights of the largest model."""
+    """Maximum size of one blob in bytes.
+
+    Fits the initial weights of the largest model.
+    """
     chunks_in_flight_per_peer: int = 4
     """Number of 1 MiB chunks requested ahead from one provider, or more if the receive window has grown to fit more."""
     chunk_turn_s: float = 300.0
     """Seconds to wait in the queue of a blob's only provider, which sends a keep-alive every few seconds, and then for
-    one 1 MiB chunk. A 250 kB/s link serves one chunk to each of ``peers_inbound_max`` peers in this time."""
+    one 1 MiB chunk.
+
+    A 250 kB/s link serves one chunk to each of ``peers_inbound_max`` peers in this time.
+    """
     chunk_timeout_s: float = 30.0
     """Seconds after which a queued or slow chunk is requested from another provider, if there is one."""
     chunk_stall_s: float = 8.0
     """Seconds without any data after which the transfer of a chunk counts as stalled. While other chunks are arriving,
     it gets ``chunk_timeout_s``."""
     kept_chunks_bytes_max: int = 8 << 30
-    """Maximum bytes of chunks cached from failed fetches, so that a retry can resume. Fits the largest blob."""
+    """Maximum bytes of chunks cached from failed fetches, so that a retry can resume.
+
+    Fits the largest blob.
+    """
     kept_chunks_s: float = 120.0
-    """Seconds for which the chunks of a failed fetch are cached. A retry comes within seconds or usually not at all."""
+    """Seconds for which the chunks of a failed fetch are cached.
+
+    A retry comes within seconds or usually not at all.
+    """
     fetches_max: int = 16
     """Maximum number of blobs fetched at the same time."""
 
     # merges
     merging_members_max: int = 32
-    """Maximum number of live members in a run with recipe 2 or later that merges. A full swarm refuses newcomers."""
+    """Maximum number of live members that are not paused, in a run with recipe 2 or later that merges."""
     merge_participants_max: int = 1024
     """Maximum number of members that a merge message may list as contributors, voters or absent."""
     merge_fragments_max: int = 1024
     """Maximum number of partitions, over all fragments, that a merge message may list."""
     merge_frame_bytes_max: int = 4 << 20
-    """Maximum size of one merge message in bytes. A merge record lists the blobs of every contributor."""
+    """Maximum size of one merge message in bytes.
+
+    A merge record lists the blobs of every contributor.
+    """
     merge_records_kept: int = 64
-    """Minimum number of committed merge records that a node retains. A member that is at most this many merges
-    behind can verify every merge that it missed."""
+    """Minimum number of rotations whose merge records a node retains.
+
+    A member that is at most this far behind can verify every merge that it missed.
+    """
     merge_records_kept_max: int = 1024
-    """Maximum number of merge records retained, subject to ``merge_records_bytes_max``. Covers days in a small
-    swarm."""
+    """Maximum number of merge records retained, subject to ``merge_records_bytes_max``.
+
+    Covers days in a small swarm.
+    """
     merge_records_bytes_max: int = 8 << 20
-    """Maximum total bytes of retained merge records, once there are more than ``merge_records_kept``."""
+    """Maximum total bytes of retained merge records, once they cover ``merge_records_kept`` rotations."""
     merge_call_timeout_s: float = 10.0
     """Maximum seconds that a proposer waits for promises and contributions. Above 268 million trained parameters,
     it grows in proportion to them."""
@@ -128,8 +146,10 @@ class Limits:
 
     # control socket
     control_line_bytes_max: int = 4 << 20
-    """Maximum size in bytes of one control-socket request or reply. Fits the status of a swarm of ``members_max``
-    members with full address lists."""
+    """Maximum size in bytes of one control-socket request or reply.
+
+    Fits the status of a swarm of ``members_max`` members with full address lists.
+    """
     control_clients_max: int = 16
     """Maximum number of control-socket clients served at the same time."""
 

@@ -55,15 +55,13 @@ class Swarm:
 
     Entering the block starts a node, unless one is running in the home, and returns once `model` has the swarm's
     weights. In a new run, those are the weights that `model` already has. The loop then trains while the node
-    merges in the background and changes the weights in place, between two steps. A fast member pauses for slower
-    ones. Leaving the block merges the last steps and waits for the other members, so that all end with the same
-    weights. If they go on training for long, the model keeps the last merge that has this member's steps.
+    merges in the background and changes the weights in place, between two steps. Leaving the block merges the last
+    steps and waits for the other members, so that all end with the same weights. If they go on training for long, the
+    model keeps the last merge that has this member's steps.
     After an exception or SIGTERM, the node keeps the weights and the program leaves at once.
 
-    Trainable parameters are merged, including those that only the optimizer has, as of a loss.
-    Floating-point buffers, such as BatchNorm's statistics, are averaged. Other
-    buffers, and frozen parameters that change, are copied on entry. The remaining frozen parameters are compared with
-    the run's. The optimizer's state is never sent or saved, but any copies of the weights in it move with each merge.
+    Trainable parameters are merged, and floating-point buffers are averaged. Other tensors are copied or compared with
+    the run's on entry. The optimizer's state is never sent or saved.
     Members should train on different data: see `sampler` and `seed`.
 
     Under `torchrun`, with DistributedDataParallel or FSDP2, all ranks create a `Swarm` and form one member. They must
@@ -74,11 +72,10 @@ class Swarm:
             this home's run of that name.
         model: Any module, also a compiled or distributed one. To merge several, pass an `nn.ModuleDict`.
         optimizer: The optimizer, or a list of them. A step is complete when the last one that is in use has stepped.
-            Other optimizers of the model's parameters are followed from their first step.
         scheduler: A learning-rate scheduler, or a list of them. On entry, it is advanced to the swarm's step, whether
             it steps with the optimizer or once per epoch.
-        steps: How many steps this program takes in all. Pass it if the members' lengths differ, as when each takes
-            three epochs of its own data. They then keep to the same share of their lengths, and end together.
+        steps: How many steps this program takes in all. Pass it if the members' lengths differ. They then keep to the
+            same share of their lengths, and end together.
         slowdown_max: By how many times this member may slow down for slower ones. With 1, it never pauses, which suits
             members that all have the same data.
         home: The folder for the node's identity, weights and log. By default, the one that the `gossamer` command
@@ -88,8 +85,8 @@ class Swarm:
             connections require it.
         local: Shell patterns for the names of tensors that stay this member's own, such as `"teacher.*"`. They are
             neither merged nor compared.
-        compare: Values that must equal the founder's, such as `{"classes": dataset.classes}`. A transformers model's
-            labels and a peft adapter's scaling are compared anyway. A value of None skips the setting of that name.
+        compare: Values that must equal the founder's, such as `{"classes": dataset.classes}`. A value of None skips
+            the setting of that name.
         **settings: Settings for a node that this call starts, named as in config.toml. For example, `wait_for=2`
             delays a new run until two members are ready, and `relays=True` makes a node behind a router reachable.
 

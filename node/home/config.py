@@ -337,7 +337,7 @@ class NodeConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
         int,
         _about(
             "The most memory, in bytes, that training plans to use on its device; 0 means all that is free. Set"
-            " it if several nodes share a GPU, as testnet up does for its own. On an Apple GPU, it may be more than"
+            " it if several nodes share a GPU. On an Apple GPU, it may be more than"
             " is free.",
             ge=0,
         ),
@@ -346,7 +346,7 @@ class NodeConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
         int,
         _about(
             "The most RAM, in bytes, that training plans to use per device, on the CPU or for layers that are streamed"
-            " to a GPU; 0 means all that is free. Set it if several nodes share a machine, as testnet up does.",
+            " to a GPU; 0 means all that is free. Set it if several nodes share a machine.",
             ge=0,
         ),
     ] = 0
@@ -417,7 +417,7 @@ class NodeConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
     ] = None
     log_level: Annotated[
         Literal["debug", "info", "warning", "error"],
-        _about("Lowest severity that is logged. Use debug to diagnose a problem."),
+        _about("Lowest severity that is logged."),
     ] = "info"
     log_format: Annotated[
         Literal["auto", "console", "json"],
@@ -452,6 +452,7 @@ class NodeConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
 
 SETTING_TYPES = get_type_hints(NodeConfig, include_extras=True)
 
+LIVE_NOTE = " A change applies while the node runs."
 LIVE_SETTINGS = (
     "hours",
     "pause_on_battery",
@@ -488,7 +489,7 @@ def describe_settings() -> dict[str, tuple[str, str]]:
         meta: Meta = hint.__metadata__[0]
         value = getattr(defaults, key)
         shown = meta.examples[0] if value is None and meta.examples else value
-        live = " A change applies while the node runs." if key in LIVE_SETTINGS else ""
+        live = LIVE_NOTE if key in LIVE_SETTINGS else ""
         described[key] = (f"{meta.description}{live}", setting_as_toml(key, shown))
     return described
 

@@ -15,9 +15,9 @@ from scripts.reference.rendering import bounds_text, page, prose, table, table_w
 INTRODUCTION = """
 `gossamer COMMAND --help` prints the same information. Results go to standard output; progress and errors go to
 standard error. An option that corresponds to a [setting](SETTINGS.md) overrides it, and
-[applies again](JOINING.md#resuming) when the run resumes.
+[applies again](JOINING.md#resuming) when the run resumes. "`A` through `B`" stands for those rows of an earlier table.
 """
-HEADER = ["Parameter", "Value", "Description"]
+HEADER = ["Parameter", "Description"]
 COMPLETION = ("--install-completion", "--show-completion")
 """Options of the root command that subcommands do not share."""
 
@@ -56,7 +56,7 @@ def _section(path: str, command: Any, shared: set[str], seen: dict[str, str]) ->
 
 def _row(parameter: Any) -> list[str]:
     assert parameter.help, f"{parameter.name} has no help text"
-    return [_name(parameter), _value(parameter), prose(parameter.help) + _default(parameter)]
+    return [_name(parameter) + _value(parameter), prose(parameter.help) + _default(parameter)]
 
 
 def _is_argument(parameter: Any) -> bool:
@@ -69,11 +69,12 @@ def _metavar(parameter: Any) -> str:
 
 def _name(parameter: Any) -> str:
     if _is_argument(parameter):
-        return _alternatives(_metavar(parameter).split("|"))
+        return " or ".join(f"`{word}`" for word in _metavar(parameter).split("|"))
     return ", ".join(f"`{name}`" for name in [*parameter.opts, *parameter.secondary_opts])
 
 
 def _value(parameter: Any) -> str:
+    """Return what follows the name: an option's placeholder or choices, and any bounds."""
     if getattr(parameter, "is_flag", False):
         return ""
     # Older versions of typer keep choices and bounds on a click type, newer ones on the parameter.
@@ -83,15 +84,14 @@ def _value(parameter: Any) -> str:
         get_args(annotation) if get_origin(annotation) is Literal else getattr(click_type, "choices", ())
     )
     if choices and parameter.show_choices:
-        return ("argument: " if _is_argument(parameter) else "") + _alternatives(choices)
-    name = getattr(annotation, "__name__", None) or getattr(click_type, "name", "")
-    text = "integer" if name.startswith("int") else "number" if name.startswith("float") else "text"
-    if _is_argument(parameter):
-        text = "argument"
-    elif parameter.metavar:
-        text = _alternatives(parameter.metavar.split("|"))
+        return " " + " or ".join(choices)
     bounded = click_type or parameter
-    return text + bounds_text(getattr(bounded, "min", None), getattr(bounded, "max", None))
+    bounds = bounds_text(getattr(bounded, "min", None), getattr(bounded, "max", None))
+    if _is_argument(parameter):
+        return bounds
+    name = getattr(annotation, "__name__", None) or getattr(click_type, "name", "")
+    placeholder = "N" if name.startswith("int") else "NUMBER" if name.startswith("float") else "TEXT"
+    return " " + (parameter.metavar or placeholder).replace("|", " or ") + bounds
 
 
 def _default(parameter: Any) -> str:
@@ -102,7 +102,3 @@ def _default(parameter: Any) -> str:
         return f" Default: `{parameter.opts[0]}`."
     has_default = isinstance(default, str | int | float | Path) and default is not False and default != ""
     return f" Default: `{default}`." if has_default else ""
-
-
-def _alternatives(words: Any) -> str:
-    return " or ".join(f"`{word}`" for word in words)

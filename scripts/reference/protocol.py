@@ -179,7 +179,4 @@ def _span(low: int | None, high: int | None) -> str:
 
 def _number(value: float | None) -> str:
     assert value is not None, "everything on the wire has a bound"
-    integer = int(value)
-    if integer >= 10**6 and (integer + 1).bit_count() == 1:
-        return f"2^{integer.bit_length()} - 1"
     return rendering.number(value, powers_above=4096)

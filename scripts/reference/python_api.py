@@ -11,7 +11,7 @@ import textwrap
 from collections.abc import Iterator
 from pathlib import Path
 
-from scripts.reference.rendering import COMMAND, prose, table, table_without_repeats
+from scripts.reference.rendering import COMMAND, prose, table_without_repeats
 
 ROOT = Path(__file__).parents[2]
 BEGIN = f"<!-- Generated from the code by `{COMMAND}`. Do not edit this section. -->"
@@ -122,5 +122,7 @@ def _docstring(node: ast.ClassDef | ast.FunctionDef, name: str, seen: dict[str, 
     for title, body in zip(sections[::2], sections[1::2], strict=True):
         _, *entries = re.split(r"^([\w*]+): ", textwrap.dedent(body), flags=re.MULTILINE)
         rows = [[f"`{key}`", prose(about)] for key, about in zip(entries[::2], entries[1::2], strict=True)]
-        header = (SECTIONS[title], "Description")
-        yield table_without_repeats(header, rows, name, seen) if title == "Args" else table(header, rows)
+        if title == "Args":
+            yield table_without_repeats(("Argument", "Description"), rows, name, seen)
+        else:
+            yield from (f"**{SECTIONS[title]}** {key}: {about}" for key, about in rows)

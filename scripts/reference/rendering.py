@@ -12,6 +12,18 @@ from collections.abc import Iterable, Sequence
 from msgspec import inspect as schema
 
 COMMAND = "python -m scripts.reference"
+PATTERNS = {
+    "[0-9a-f]{16}": "16 hex digits",
+    "[0-9a-f]{40}": "40 hex digits",
+    "[0-9a-f]{64}": "64 hex digits",
+    "([0-9a-f]{64})?": "64 hex digits, or empty",
+    "12D3KooW[1-9A-HJ-NP-Za-km-z]{44}": "peer id",
+    r"[A-Za-z0-9][\w.-]*(/[\w.-]+)?": "Hub name",
+    "[A-Za-z0-9_][A-Za-z0-9_.-]*/[A-Za-z0-9_][A-Za-z0-9_.-]*": "Hub name",
+}
+"""Names for the patterns of strings."""
+RANGE_ROWS_MIN = 6
+"""This many consecutive rows of an earlier table are referred to by the first and the last."""
 
 
 def page(title: str, *blocks: str) -> str:
@@ -38,8 +50,25 @@ def table_without_repeats(
     for row in rows:
         groups.setdefault(seen.setdefault("|".join(row), heading), []).append(row)
     new = table(header, groups.pop(heading))
-    repeats = [f"{', '.join(row[0] for row in group)} as for `{first}`" for first, group in groups.items()]
-    return f"{new}\n\n{'Also takes' if new else 'Takes'} {'; '.join(repeats)}." if repeats else new
+    repeats = [f"{_references(group, list(seen))} as for `{first}`" for first, group in groups.items()]
+    if not repeats:
+        return new
+    return f"{new}\n\nAlso takes {'; '.join(repeats)}." if new else f"Takes {'; '.join(repeats)}."
+
+
+def _references(rows: list[list[str]], order: list[str]) -> str:
+    """Name ``rows`` in the ``order`` in which they first appeared, with long sequences as ranges."""
+    numbered = sorted((order.index("|".join(row)), _names(row)) for row in rows)
+    parts = []
+    for _, sequence in itertools.groupby(enumerate(numbered), key=lambda each: each[1][0] - each[0]):
+        names = [name for _, (_, name) in sequence]
+        parts += [f"{names[0]} through {names[-1]}"] if len(names) >= RANGE_ROWS_MIN else names
+    return ", ".join(parts)
+
+
+def _names(row: list[str]) -> str:
+    """Return the names in the first cell of ``row``, without the value that follows them."""
+    return row[0][: row[0].rindex("`") + 1]
 
 
 def prose(text: str | None) -> str:
@@ -98,11 +127,9 @@ def type_text(node: schema.Type) -> str:
         case schema.StrType():
             length = bounds_text(node.min_length, node.max_length)
             pattern = node.pattern and node.pattern.removeprefix("^").removesuffix(r"\Z")
-            return (
-                "string"
-                + (length and f"{length} characters")
-                + (f", matching `{pattern}`" if pattern else "")
-            )
+            if pattern is None or pattern in PATTERNS:
+                return PATTERNS.get(pattern or "", "string") + (length and f"{length} characters")
+            return "string" + (length and f"{length} characters") + f", matching `{pattern}`"
         case schema.VarTupleType(item_type=item):
             length = bounds_text(node.min_length, node.max_length)
             return f"list ({type_text(item)})" + (length and f"{length} items")
@@ -132,6 +159,8 @@ def number(value: float, *, powers_above: int = 1 << 16) -> str:
     integer = int(value)
     if integer > powers_above and integer.bit_count() == 1:
         return f"2^{integer.bit_length() - 1}"
-    if integer > powers_above and str(integer).rstrip("0") == "1" and integer >= 10**6:
+    if integer >= 10**6 and (integer + 1).bit_count() == 1:
+        return f"2^{integer.bit_length()} - 1"
+    if integer >= 10**6 and str(integer).rstrip("0") == "1":
         return f"10^{len(str(integer)) - 1}"
     return f"{integer:,}"

@@ -28,7 +28,8 @@ from scripts.reference.rendering import (
 INTRODUCTION = """
 A run spec is the TOML file that describes a run: the model, the kind of data, the optimizers and the merge schedule.
 Its hash is the run id, so nodes whose specs differ in any value are in different runs. Unknown keys are rejected.
-Options that belong to one machine are [settings](SETTINGS.md).
+Options that belong to one machine are [settings](SETTINGS.md). A dotted name such as `outer.rate` is the key `rate`
+in `[outer]`.
 
 ```sh
 gossamer train new run.toml       # writes a commented spec with recommended values
@@ -37,7 +38,7 @@ gossamer config check run.toml    # validates it
 
 Begin a handwritten spec with `recipe = 6`. The **Default** columns give the value of an omitted key in a LoRA fine-tune
 with that recipe, and then any exceptions: for a *full* fine-tune, the built-in *GPT* and *MLP*, and a spec with
-*no recipe*. [ALGORITHMS.md](ALGORITHMS.md) explains the default algorithm, and
+*no recipe*. [ALGORITHMS.md](ALGORITHMS.md) explains the defaults, and
 [RESEARCH.md](RESEARCH.md#other-methods) the alternatives.
 """
 RECIPE = """
@@ -112,7 +113,7 @@ def _rows(struct: schema.StructType, prefix: str, docs: dict[str, str]) -> Itera
         if not _tables_in(field.type):
             path = prefix + field.encode_name
             default = "required" if field.required else _defaults(path, field.default, selected)
-            yield [f"`{path}`", type_text(field.type), default, prose(docs.get(field.name))]
+            yield [f"`{field.encode_name}`", type_text(field.type), default, prose(docs.get(field.name))]
 
 
 def _defaults(path: str, plain: object, selected: Table) -> str:
@@ -141,11 +142,13 @@ def _sections(parent: schema.StructType, prefix: str, level: int) -> Iterator[st
             continue
         path = prefix + field.encode_name
         yield f"{'#' * level} {path}"
-        # For an ordinary section, the field's docstring would only repeat that of its class.
-        if len(kinds) > 1 or not isinstance(field.default, msgspec.Struct):
-            yield prose(attribute_docs(parent.cls).get(field.name))
+        is_list = isinstance(field.type, schema.VarTupleType)
+        about = prose(attribute_docs(parent.cls).get(field.name))
         if isinstance(field.type, schema.VarTupleType):
-            yield f"Write up to {field.type.max_length} `[[{path}]]` tables."
+            yield f"{about} Write up to {field.type.max_length} `[[{path}]]` tables."
+        # For an ordinary section, the field's docstring would only repeat that of its class.
+        elif len(kinds) > 1 or not isinstance(field.default, msgspec.Struct):
+            yield about
         if len(kinds) > 1:
             key = f"{path}.{kinds[0].tag_field}"
             default = _defaults(key, field.default.__struct_config__.tag, {})
@@ -160,7 +163,8 @@ def _sections(parent: schema.StructType, prefix: str, level: int) -> Iterator[st
             heading = f'{path}.{kind.tag_field} = "{kind.tag}"'
             if len(kinds) > 1:
                 yield f"{'#' * (level + 1)} {heading}"
-            yield prose(inspect.getdoc(kind.cls))
+            if not is_list:
+                yield prose(inspect.getdoc(kind.cls))
             rows = list(_rows(kind, f"{path}.", docs))
             if kind.cls is MixedSourceSpec:  # It begins with the keys that it inherits.
                 seen = {"|".join(row): "data.shared" for row in rows[: len(SharedDataSpec.__struct_fields__)]}

@@ -10,7 +10,7 @@ from collections.abc import Iterator
 from msgspec import inspect as schema
 
 from gossamer.common.limits import Limits
-from gossamer.node.home.config import NodeConfig, describe_settings
+from gossamer.node.home.config import LIVE_NOTE, LIVE_SETTINGS, NodeConfig, describe_settings
 from gossamer.node.home.config_file import ENVIRONMENT_PREFIX
 from scripts.reference.rendering import attribute_docs, page, prose, table, type_text
 
@@ -20,7 +20,7 @@ is in the [run spec](RUN-SPEC.md) instead.
 
 A command-line option overrides the environment variable, which overrides `config.toml`, which overrides the default.
 A run [remembers its options](JOINING.md#resuming), until you change the corresponding setting.
-A node rejects unknown settings. It follows changes to its traffic limits, hours and automatic pauses while it runs.
+A node rejects unknown settings. It follows changes to those marked *live* while it runs.
 Other changes await a restart, as `gossamer status` and `gossamer config show` then say.
 
 ```sh
@@ -29,7 +29,7 @@ gossamer config paths    # shows where that file is
 gossamer config show     # shows each setting's value and where it comes from
 ```
 
-* Sizes and rates accept a unit: `"20 GiB"`, `"500 MB"`, `"8 Mbit/s"`, `"1 MB/s"`.
+* A size is in bytes and a rate in bytes per second, unless it has a unit, as in `"20 GiB"` or `"8 Mbit/s"`.
 * A setting's environment variable is `{ENVIRONMENT_PREFIX}` and its name in capitals.
   In a variable, separate the items of a list with commas.
 * Settings that share their first word can be grouped in a table: `listen` under `[metrics]` is `metrics_listen`.
@@ -64,8 +64,14 @@ def _settings() -> Iterator[list[str]]:
             default = "the host name"
         elif field.default is None:
             default, description = "not set", f"{description} Example: `{value}`."
-        kind = "string" if field.name == "part" else type_text(field.type)
-        yield [f"`{field.name}`", kind, default, prose(description)]
+        name = f"`{field.name}`" + (" (live)" if field.name in LIVE_SETTINGS else "")
+        yield [name, _kind(field), default, prose(description.replace(LIVE_NOTE, ""))]
+
+
+def _kind(field: schema.Field) -> str:
+    if "bytes" in field.name:
+        return "rate" if "bytes_per_s" in field.name else "size"
+    return "string" if field.name == "part" else type_text(field.type)
 
 
 def _limits() -> Iterator[str]:
@@ -76,7 +82,9 @@ def _limits() -> Iterator[str]:
     for heading, body in zip(parts[::2], parts[1::2], strict=True):
         names = [name for name in re.findall(r"^    (\w+):", body, re.MULTILINE) if name in defaults]
         yield f"### {heading[0].upper()}{heading[1:].rstrip('.')}"
-        rows = ([f"`{name}`", _limit(name, defaults[name]), prose(docs.get(name))] for name in names)
+        # Later paragraphs explain the values to readers of the code.
+        summaries = {name: docs[name].split("\n\n")[0] for name in names}
+        rows = ([f"`{name}`", _limit(name, defaults[name]), prose(summaries[name])] for name in names)
         yield table(["Limit", "Value", "Description"], rows)
 
 

@@ -42,11 +42,15 @@ def sections(name: str) -> dict[str, str]:
     return dict(zip(parts[::2], parts[1::2], strict=True))
 
 
-def described(text: str) -> set[str]:
-    """Return the names in table rows that have a description, and those that refer to an earlier section."""
+def described(text: str, page: str = "") -> set[str]:
+    """Return the names in table rows that have a description, and those that refer to earlier rows of ``page``."""
     rows = [line[1:-1].split(" | ") for line in text.splitlines() if line.startswith("| ")]
     cells = [row[0] for row in rows if row[-1].strip()] + re.findall(r"(?:[Tt]akes|;) (`.+?`) as for `", text)
-    return {name for cell in cells for name in re.findall(r"`([^`]+)`", cell)}
+    names = {name for cell in cells for name in re.findall(r"`([^`]+)`", cell)}
+    for first, last in re.findall(r"(`[^`]+`) through (`[^`]+`)", text):
+        earlier = re.search(rf"^\| {first}(?:.*\n\|)+? {last}.*", page, re.MULTILINE)
+        names |= described(earlier[0])
+    return names
 
 
 @pytest.mark.parametrize("name", PAGES)
@@ -68,7 +72,7 @@ def test_python_reference_describes_everything_that_the_package_exports() -> Non
 
 
 def test_every_command_and_option_is_described() -> None:
-    page = sections("CLI.md")
+    page, whole = sections("CLI.md"), (DOCS / "CLI.md").read_text("utf-8")
     shared = described(page["Global options"])
     commands = dict(offered.commands(typer.main.get_command(app), "gossamer"))
     assert commands.pop("gossamer")["options"].keys() <= shared
@@ -77,10 +81,9 @@ def test_every_command_and_option_is_described() -> None:
         if not page.get(path, "").strip():
             missing.add(path)
             continue
-        missing |= {
-            f"{path} {option}" for option in command["options"].keys() - shared - described(page[path])
-        }
-        if sum(name[0].isupper() for name in described(page[path])) < len(command["arguments"]):
+        names = described(page[path], whole)
+        missing |= {f"{path} {option}" for option in command["options"].keys() - shared - names}
+        if sum(name[0].isupper() for name in names) < len(command["arguments"]):
             missing.add(f"{path} ARGUMENT")
     assert missing == HIDDEN
 
@@ -100,14 +103,14 @@ def test_every_spec_key_of_every_kind_is_described() -> None:
     page = {
         re.sub(r'\.\w+ = "(\w+)"', r"[\1]", title): text for title, text in sections("RUN-SPEC.md").items()
     }
-    keys = offered.keys(RunSpec)
+    keys, whole = offered.keys(RunSpec), (DOCS / "RUN-SPEC.md").read_text("utf-8")
     assert len(keys) > 90
     missing = []
     for path in keys:
         section = path.rpartition(".")[0] or "Top level"
         key = re.sub(r"\[\w+\]", "", path)
         text = page.get(section) or page[re.sub(r"\[\w+\]", "", section)]
-        if key not in page and key not in described(text):
+        if key not in page and key.rpartition(".")[2] not in described(text, whole):
             missing.append(path)
     assert missing == []
 
@@ -118,7 +121,7 @@ def test_the_first_default_is_what_a_lora_run_of_the_latest_recipe_gets() -> Non
     for name in ("optimizer", "train", "exchange", "merge", "outer"):
         values = msgspec.to_builtins(getattr(spec, name))
         heading = f'{name}.kind = "{values.pop("kind")}"' if "kind" in values else name
-        listed = re.findall(r"^\| `\w+\.(\w+)` \| [^|]+ \| (`[^`]+`)", page[heading], re.MULTILINE)
+        listed = re.findall(r"^\| `(\w+)` \| [^|]+ \| (`[^`]+`)", page[heading], re.MULTILINE)
         assert dict(listed) == {key: toml_value(value) for key, value in values.items()}
 
 

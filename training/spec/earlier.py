@@ -22,7 +22,7 @@ class EarlierRun(Section, frozen=True):
     name: Annotated[str, Meta(max_length=48)]
     """The run's name."""
     id: RunId
-    """The run's id, in hex."""
+    """The run's id."""
     data: Annotated[str, Meta(max_length=DATA_CHARS_MAX)]
     """A description of its data."""
     tokens: Tokens

@@ -39,7 +39,7 @@ def _check_size(parameters: int) -> None:
 
 
 class GptSpec(Section, frozen=True, kw_only=True, tag_field="kind", tag="gpt"):
-    """The built-in byte-level GPT, trained on text. It needs no tokenizer and no download."""
+    """The built-in byte-level GPT, trained on text."""
 
     vocab: Literal[256] = 256
     """Vocabulary size. Always 256, because each token is one byte."""
@@ -50,7 +50,7 @@ class GptSpec(Section, frozen=True, kw_only=True, tag_field="kind", tag="gpt"):
     heads: Annotated[int, Meta(ge=1, le=128)] = 4
     """Number of attention heads per block."""
     context: Annotated[int, Meta(ge=8, le=65536)] = 128
-    """Sequence length, in bytes. Longer sequences cost more memory and time per step."""
+    """Sequence length, in bytes."""
 
     def __post_init__(self) -> None:
         if self.width % self.heads:
@@ -67,11 +67,11 @@ class MlpSpec(Section, frozen=True, kw_only=True, tag_field="kind", tag="mlp"):
     """The built-in multi-layer perceptron, a classifier for labelled examples. Requires `data.source = "npz"`."""
 
     inputs: Annotated[int, Meta(ge=1, le=65536)]
-    """Number of features per example. Must match the data."""
+    """Number of features per example."""
     hidden: Annotated[tuple[Annotated[int, Meta(ge=1, le=8192)], ...], Meta(max_length=127)] = (100,)
     """Width of each hidden layer. An empty list gives a linear classifier."""
     classes: Annotated[int, Meta(ge=2, le=65536)]
-    """Number of classes. Labels in the data range from 0 to `classes` - 1."""
+    """Number of classes. Labels start at 0."""
     activation: Literal["relu", "tanh"] = "relu"
     """Activation function of the hidden layers."""
 
@@ -93,22 +93,21 @@ class MlpSpec(Section, frozen=True, kw_only=True, tag_field="kind", tag="mlp"):
 
 
 class LoraSpec(Section, frozen=True):
-    """Low-rank adapters (LoRA; Hu et al., arXiv 2106.09685). The base model stays frozen, and only the
-    adapters are trained, merged and sent. Use them to save memory and traffic, and for models above 2
-    billion parameters.
+    """Low-rank adapters (LoRA; Hu et al., arXiv 2106.09685). The base model stays frozen, and only the adapters are
+    trained, merged and sent. Models above 2 billion parameters need them.
     """
 
     rank: Annotated[int, Meta(ge=1, le=RANK_MAX)] = 16
-    """Rank of each adapter. Adapter size and merge traffic grow in proportion to it."""
+    """Rank of each adapter. Merge traffic grows in proportion to it."""
     alpha: Annotated[float, Meta(gt=0, le=65536)] = 32.0
-    """Scaling numerator: an adapter's output is multiplied by `alpha` / `rank`. Usually changed along with `rank`."""
+    """Scaling numerator: an adapter's output is multiplied by `alpha` / `rank`."""
     target_modules: Annotated[str, Meta(pattern=r"^[A-Za-z0-9_.,-]+\Z", max_length=1024)] = "all-linear"
     """The layers that get adapters, named as in peft: `all-linear`, or a comma-separated list such as
-    `q_proj,v_proj`. A name matches the end of a layer's path, so `layers.0.mlp.up_proj` selects one layer.
+    `q_proj,v_proj`. A name matches the end of a layer's path.
     """
     freeze_a: bool = False
-    """Train only the B matrices. This roughly halves the traffic and makes merges exact: if both A and B are
-    trained, the product of their averages differs from the average of their products.
+    """Train only the B matrices. This roughly halves the traffic and makes merges exact, but the adapters learn
+    less.
     """
     train_tokens: Annotated[tuple[str, ...], Meta(max_length=TRAIN_TOKENS_MAX)] | UnsetType = UNSET
     """Tokens whose embeddings and rows of the output head are trained too, such as `["<|im_end|>"]`. From recipe 2,
@@ -145,29 +144,27 @@ class HuggingFaceSpec(Section, frozen=True, kw_only=True, tag_field="kind", tag=
     """A causal language model from Hugging Face transformers, trained on text or conversations.
 
     Select the model with `name` and `revision`, or omit both and pass a local directory with `--base
-    DIRECTORY`. The node that starts the run fills in the hashes that all members use to verify the model.
+    DIRECTORY`.
     """
 
     name: HubModelName | UnsetType = UNSET
     """The model's repository on the Hugging Face Hub, such as `distilbert/distilgpt2`."""
     revision: Annotated[str, Meta(pattern=r"^[0-9a-f]{40}\Z")] | UnsetType = UNSET
-    """The commit of that repository, as 40 hex digits. Set it to pin a version. Requires `name`."""
+    """The commit of that repository. Requires `name`."""
     lora: LoraSpec | UnsetType = UNSET
-    """Add this section to train LoRA adapters. Without it, all of the model's weights are trained."""
+    """Without this section, all of the model's weights are trained."""
     files: Annotated[str, Meta(pattern=r"^([0-9a-f]{64})?\Z")] = ""
-    """Hash of the model's config and tokenizer files, in hex. Filled in when the run starts; do not set it."""
+    """Hash of the model's config and tokenizer files. Filled in when the run starts; do not set it."""
     files_bytes: Annotated[int, Meta(ge=0, le=MODEL_FILES_BYTES_MAX)] = 0
-    """Size of those files, in bytes. Filled in when the run starts; do not set it."""
+    """Size of those files, in bytes. Filled in with `files`."""
     parameters: Annotated[int, Meta(ge=0, le=BASE_PARAMETERS_MAX)] = 0
-    """The model's parameter count, with tied tensors counted once. Filled in when the run starts; do not set it."""
+    """The model's parameter count, with tied tensors counted once. Filled in with `files`."""
     context: Annotated[int, Meta(ge=8, le=65536)] = 128
-    """Sequence length, in tokens. Raise it if your examples are longer, up to the model's own limit; lower it
-    to save memory.
-    """
+    """Sequence length, in tokens. It cannot exceed the model's own limit."""
     towers: Literal["frozen"] | UnsetType = UNSET
-    """Leave the vision and audio towers of a multimodal model out of the trained parameters. If omitted, those
-    of Gemma 3, Gemma 3n, Fuyu, GOT-OCR2 and MOSS-Transcribe are merged and sent although text never trains them.
-    All other towers are always frozen. `train new` sets it where it matters.
+    """Leave the vision and audio towers of a multimodal model out of the trained parameters. If omitted, those of
+    Gemma 3, Gemma 3n, Fuyu, GOT-OCR2 and MOSS-Transcribe are merged and sent although text never trains them. All
+    other towers are always frozen.
     """
     attachments: bool | UnsetType = UNSET
     """Send the model's license, `tokenizer.model`, processor configs and separate chat template for tools to all
@@ -213,7 +210,7 @@ FROZEN_GROUPS_MAX = 64
 
 class CustomSpec(Section, frozen=True, kw_only=True, tag_field="kind", tag="custom"):
     """Any PyTorch module, trained by each member's own program. `gossamer.Swarm` writes this section, so do not
-    write it by hand. The program owns the data and the optimizer, and the run has no fixed length.
+    write it by hand.
     """
 
     tensors: str

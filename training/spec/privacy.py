@@ -28,7 +28,7 @@ class PrivacySpec(Section, frozen=True):
 
     epsilon: Annotated[float, Meta(ge=EPSILON_MIN, le=EPSILON_MAX)]
     """The most that a member's records may spend, in this run and earlier ones together. A member can set a lower
-    limit. Each derives its own noise and its own δ from the limit, `train.steps` and its number of records.
+    limit.
     """
     clip_norm: Annotated[float, Meta(ge=1e-3, le=1000)] = 1.0
     """The L2 norm to which the gradient of each record's summed loss is clipped. The noise grows in proportion."""

@@ -110,20 +110,17 @@ class RunSpec(Section, frozen=True):
     """The name of the run, shown in status output and swarm listings."""
     recipe: RecipeNumber | UnsetType = UNSET
     """Selects the defaults of omitted keys, the rules for reading data, and the wire format. Use `6`, as generated
-    specs do; all members then need Gossamer 0.6 or later. With `5`, `4`, `3` or `2`, the run behaves as in Gossamer
-    0.5, 0.4, 0.3 or 0.2, and if omitted, as in Gossamer 0.1.
+    specs do; all members then need Gossamer 0.6 or later. docs/COMPATIBILITY.md describes the earlier recipes.
     """
     seed: Annotated[int, Meta(ge=0, le=2**53)] = 0
-    """Random seed for the initial weights and the order of batches. Change it to repeat a run with different
-    randomness."""
+    """Random seed for the initial weights and the order of batches."""
     init: Init = "per-peer"
     """How weights are initialized. With `shared`, all nodes start from the same weights; with `per-peer`, each node
     draws its own. Hugging Face models, `start` and one-byte mode require `shared`.
     """
     outliers: Outliers = "leave-out"
-    """With `leave-out`, weights whose size or direction differs sharply from the other members' are excluded
-    from averages, which limits the harm a faulty or malicious member can do. Use `keep` if you trust all
-    members and their data differ widely.
+    """With `leave-out`, weights whose size or direction differs sharply from the other members' are excluded from
+    averages. Use `keep` if you trust all members and their data differs widely.
     """
     stewards: Annotated[tuple[StewardId, ...], Meta(min_length=1, max_length=STEWARDS_MAX)] | UnsetType = (
         UNSET
@@ -148,8 +145,8 @@ class RunSpec(Section, frozen=True):
     outer: OuterSpec = PlainOuterSpec()
     """The outer optimizer, which turns the members' average into new global weights."""
     start: Annotated[str, Meta(pattern=r"^[0-9a-f]{64}\Z")] | UnsetType = UNSET
-    """Hash of the weights that all members start from, in hex, to continue from where another run ended.
-    `--base` fills it in; do not set it by hand.
+    """Hash of the weights that all members start from, to continue from where another run ended. `--base` fills it
+    in; do not set it by hand.
     """
     privacy: PrivacySpec | UnsetType = UNSET
     """Add this section to train with differential privacy, as `--epsilon` does."""
@@ -158,7 +155,7 @@ class RunSpec(Section, frozen=True):
     and `outer`, which must then be omitted.
     """
     earlier: EarlierSpec | UnsetType = UNSET
-    """In a continued run, the training behind `start`."""
+    """Only a continued run has this section."""
 
     def __post_init__(self) -> None:
         if isinstance(self.model, MlpSpec) != isinstance(self.data, NpzDataSpec):

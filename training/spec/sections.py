@@ -41,10 +41,10 @@ STEWARDS_MAX = 16
 
 class _TextSpec(Section, frozen=True, kw_only=True, tag_field="source"):
     held_out_bytes: Annotated[int, Meta(ge=4096, le=HELD_OUT_BYTES_MAX)] = 256 << 10
-    """The most held-out text that one evaluation reads, in bytes. More is slower, but less noisy."""
+    """The most held-out text that one evaluation reads, in bytes."""
     measure_forgetting: Literal[True] | UnsetType = UNSET
-    """The verdict also shows the loss on a small built-in sample of general English text, which is never trained on.
-    Plans for continued pretraining set it. It needs a pretrained model and recipe 6 or later.
+    """The verdict also shows the loss on a small built-in sample of general English text, which is never trained
+    on. It needs a pretrained model and recipe 6 or later.
     """
 
 
@@ -67,22 +67,20 @@ class _OwnDataSpec(_TextSpec, frozen=True, kw_only=True):
     those of an older run.
     """
     shared: SharedDataSpec | UnsetType = UNSET
-    """With this section, all members download the same data. Without it, each member passes its own with `--data`,
-    and that never leaves its machine.
-    """
+    """Without this section, each member passes its own `--data`, which never leaves its machine."""
     mixed: (
         Annotated[tuple[MixedSourceSpec, ...], Meta(min_length=1, max_length=SOURCES_MAX - 1)] | UnsetType
     ) = UNSET
-    """The sources that are mixed into `data.shared`, as `--mix` writes them. This needs recipe 4 or later."""
+    """The sources that `--mix` adds to `data.shared`. They may not set `epochs`, and need recipe 4 or later."""
 
 
 class TextDataSpec(_OwnDataSpec, frozen=True, kw_only=True, tag="text"):
-    """Plain text files. Each node passes its own with `--data`, unless the run shares its data."""
+    """Plain text files."""
 
 
 class JsonlDataSpec(_OwnDataSpec, frozen=True, kw_only=True, tag="jsonl"):
     """Records in .jsonl, .json, .csv, .tsv, .parquet or .arrow files, optionally compressed: texts, conversations,
-    or questions with answers. Each node passes its own files with `--data`, unless the run shares its data.
+    or questions with answers.
     """
 
 
@@ -90,7 +88,7 @@ class NpzDataSpec(Section, frozen=True, kw_only=True, tag_field="source", tag="n
     """Labelled examples in an .npz file, for `model.kind = "mlp"`. Each node passes its own with `--data`."""
 
     held_out_examples: Annotated[int, Meta(ge=1, le=1 << 20)] = 10_000
-    """The most held-out examples that one evaluation reads. Lower it for faster evaluations."""
+    """The most held-out examples that one evaluation reads."""
 
 
 DataSpec: TypeAlias = StdlibDataSpec | TextDataSpec | JsonlDataSpec | NpzDataSpec
@@ -106,7 +104,7 @@ Momentum: TypeAlias = Annotated[float, Meta(ge=0, lt=1)]
 
 
 class AdamWSpec(Section, frozen=True, kw_only=True, tag_field="kind", tag="adamw"):
-    """AdamW with linear warm-up, a decaying rate and gradient clipping. The usual choice for full fine-tuning."""
+    """AdamW with linear warm-up, a decaying rate and gradient clipping."""
 
     learning_rate: LearningRate = 2e-3
     """Peak learning rate, reached at the end of the warm-up. Lower it if the loss spikes or diverges."""
@@ -117,7 +115,7 @@ class AdamWSpec(Section, frozen=True, kw_only=True, tag_field="kind", tag="adamw
     beta1: Momentum = 0.9
     """Decay rate of the moving average of the gradient."""
     beta2: Momentum = 0.95
-    """Decay rate of the moving average of the squared gradient. Raise it for small, noisy batches."""
+    """Decay rate of the moving average of the squared gradient."""
     clip_norm: ClipNorm = 1.0
     """Gradients whose global L2 norm exceeds this value are scaled down to it."""
     min_rate_fraction: Fraction = 0.1
@@ -127,54 +125,47 @@ class AdamWSpec(Section, frozen=True, kw_only=True, tag_field="kind", tag="adamw
     warm-up. If it is not set, the rate follows a cosine.
     """
     scale_with_weights: bool | UnsetType = UNSET
-    """For a Hugging Face model: multiply the learning rate by a factor from 1 to 12, because small models need
-    several times the rate of large ones (docs/ALGORITHMS.md). The node logs the resulting rate.
+    """For a Hugging Face model: multiply the learning rate by a factor from 1 to 12 (docs/ALGORITHMS.md). The node
+    logs the resulting rate.
     """
 
 
 class SgdSpec(Section, frozen=True, kw_only=True, tag_field="kind", tag="sgd"):
-    """Stochastic gradient descent with momentum, with the same learning-rate schedule and clipping as AdamW.
-
-    For a constant learning rate, set `warmup_steps = 0` and `min_rate_fraction = 1`.
-    """
+    """Stochastic gradient descent with momentum, with the same learning-rate schedule and clipping as AdamW."""
 
     learning_rate: LearningRate = 0.05
-    """Peak learning rate, reached at the end of the warm-up. Lower it if the loss spikes or diverges."""
+    """Peak learning rate."""
     warmup_steps: Steps = 0
     """Steps over which the learning rate rises linearly to its peak."""
     momentum: Momentum = 0.9
-    """Momentum coefficient. 0 gives plain SGD."""
+    """Momentum coefficient."""
     weight_decay: Decay = 0.0
-    """Decoupled weight decay, as in AdamW: it shrinks the weights directly and bypasses the momentum. Applies
-    to weight matrices and embeddings only.
-    """
+    """Decoupled weight decay, as in AdamW. It bypasses the momentum."""
     clip_norm: ClipNorm = 1.0
     """Gradients whose global L2 norm exceeds this value are scaled down to it."""
     min_rate_fraction: Fraction = 0.1
-    """Final learning rate of the cosine decay, as a fraction of the peak. 1 disables the decay."""
+    """Final learning rate of the cosine decay, as a fraction of the peak."""
 
 
 class MuonSpec(Section, frozen=True, kw_only=True, tag_field="kind", tag="muon"):
-    """Muon (Jordan et al. 2024) for weight matrices, and AdamW for embeddings, biases and norms. Warm-up,
-    decay and clipping work as for AdamW. The best choice for training from scratch.
-    """
+    """Muon (Jordan et al. 2024) for weight matrices, and AdamW for embeddings, biases and norms."""
 
     learning_rate: LearningRate = 0.02
-    """Peak learning rate of the weight matrices. Muon's rates are typically about ten times AdamW's."""
+    """Peak learning rate of the weight matrices."""
     adamw_learning_rate: LearningRate = 3e-3
     """Peak learning rate of the parameters that AdamW trains: embeddings, biases, norms and, from recipe 4, the
     output head of a Hugging Face model.
     """
     warmup_steps: Steps = 20
-    """Steps over which both learning rates rise linearly to their peaks. Raise it if the first steps are unstable."""
+    """Steps over which both learning rates rise linearly to their peaks."""
     momentum: Momentum = 0.95
     """Muon's momentum coefficient. Frequent merges call for less than the usual 0.95."""
     weight_decay: Decay = 0.1
     """Decoupled weight decay. Applies to weight matrices and embeddings, not to biases or norms."""
     beta1: Momentum = 0.9
-    """AdamW's decay rate for the moving average of the gradient. Does not affect the weight matrices."""
+    """AdamW's `beta1`. Does not affect the weight matrices."""
     beta2: Momentum = 0.95
-    """AdamW's decay rate for the moving average of the squared gradient. Does not affect the weight matrices."""
+    """AdamW's `beta2`. Does not affect the weight matrices."""
     clip_norm: ClipNorm = 1.0
     """Gradients whose global L2 norm exceeds this value are scaled down to it."""
     min_rate_fraction: Fraction = 0.1
@@ -187,11 +178,11 @@ class MuonSpec(Section, frozen=True, kw_only=True, tag_field="kind", tag="muon")
 
 class WhitenedSpec(Section, frozen=True, kw_only=True, tag_field="kind", tag="whitened"):
     """Whitened gradients for LoRA adapters, and AdamW for `model.lora.train_tokens`, with linear warm-up and linear
-    decay. It needs recipe 3, where it is the default for adapters. At rank 16, its state is 2.5 times AdamW's.
+    decay. It needs recipe 3 or later. At rank 16, its state is 2.5 times AdamW's.
     """
 
     learning_rate: LearningRate = 2e-4
-    """Peak learning rate of the B matrices and of trained tokens. Lower it if the loss spikes or diverges."""
+    """Peak learning rate of the B matrices and of trained tokens."""
     a_rate_ratio: Annotated[float, Meta(gt=0, le=1000)] = 20.0
     """The peak learning rate of the A matrices, as a multiple of `learning_rate`."""
     warmup_steps: Steps = 10
@@ -201,15 +192,13 @@ class WhitenedSpec(Section, frozen=True, kw_only=True, tag_field="kind", tag="wh
     weight_decay: Decay = 0.0
     """Decoupled weight decay. Each matrix decays in proportion to its own learning rate."""
     beta1: Momentum = 0.6
-    """AdamW's decay rate for the moving average of the gradient. Affects only trained tokens."""
+    """AdamW's `beta1`. Affects only trained tokens."""
     beta2: Momentum = 0.999
-    """AdamW's decay rate for the moving average of the squared gradient. Affects only trained tokens."""
+    """AdamW's `beta2`. Affects only trained tokens."""
     clip_norm: ClipNorm = 1.0
-    """Gradients whose global L2 norm exceeds this value are scaled down to it. Affects only trained tokens, because
-    the adapters' gradients are normalized.
-    """
+    """As for AdamW. Affects only trained tokens, because the adapters' gradients are normalized."""
     min_rate_fraction: Fraction = 0.03
-    """Final learning rate of the linear decay, as a fraction of the peak. 1 disables the decay."""
+    """Final learning rate of the linear decay, as a fraction of the peak."""
     scale_with_weights: bool = True
     """Adapt the learning rates to the base model's weights, width and depth, to the batch size and to the length of
     the run. The node logs the resulting rate of the B matrices.
@@ -250,12 +239,10 @@ class TrainSpec(Section, frozen=True):
     AMD GPUs use fp16 with loss scaling. `fp32` turns autocast off; try it if training is numerically unstable.
     """
     accumulate: Annotated[int, Meta(ge=1, le=4096)] | UnsetType = UNSET
-    """Gradient accumulation: the number of batches per optimizer step, 1 if omitted. Raise it for a larger
-    effective batch without using more memory.
-    """
+    """Gradient accumulation: the number of batches per optimizer step, 1 if omitted."""
     patience: Annotated[int, Meta(ge=1, le=100_000_000)] | UnsetType = UNSET
     """Early stopping, off if omitted. The run ends with a final merge once, on a majority of members, the held-out
-    loss has risen and has not improved for this many steps. `gossamer export --which best` writes the best merge.
+    loss has risen and has not improved for this many steps.
     """
     sampling: Literal["disjoint"] | UnsetType = UNSET
     """With `disjoint`, members that hold the same data read different parts of it, and a member with far less data
@@ -285,15 +272,13 @@ class ExchangeSpec(Section, frozen=True):
     """
 
     every_steps: Annotated[int, Meta(ge=1, le=1_000_000)] = 5
-    """Inner steps between exchanges, or between merges under the `every` and `early-dense` presets (H in
-    DiLoCo). Under `adaptive`, it is the shortest interval between merges, and the default of recipe 3 grows with
-    `train.steps`. Raise it to send less over slow
-    networks; lower it to keep members' weights closer together.
+    """Inner steps between exchanges, or between merges under the `every` and `early-dense` presets (H in DiLoCo).
+    Under `adaptive`, it is the shortest interval between merges, and from recipe 3 the default grows with
+    `train.steps`.
     """
     fragments: Annotated[int, Meta(ge=1, le=128)] = 1
-    """Number of groups of whole layers that the model is split into. An exchange, or a streaming merge,
-    transfers one fragment, so more fragments make each transfer smaller. At most the number of layers, and 1
-    for Hugging Face models.
+    """Number of groups of whole layers that the model is split into. An exchange, or a streaming merge, transfers
+    one fragment. At most the number of layers, and 1 for Hugging Face models.
     """
     partners: PartnerChoice = "random"
     """How a member chooses whom to pull from. `random` picks uniformly. `fast` draws two members and picks
@@ -313,9 +298,9 @@ class PhaseSpec(Section, frozen=True):
     until: Annotated[float, Meta(gt=0, le=1)]
     """End of the phase, as a fraction of `train.steps`. Values must increase, and the last must be 1.0."""
     probability: Fraction = 1.0
-    """Probability that an exchange happens each time one is due. 0 turns exchanges off in this phase."""
+    """Probability that an exchange happens each time one is due."""
     peers: Annotated[int, Meta(ge=1, le=64)] = 1
-    """Number of members to pull from in each exchange. Traffic grows in proportion."""
+    """Number of members to pull from in each exchange."""
     merges: Annotated[int, Meta(ge=0, le=PHASE_MERGES_MAX)] = 0
     """Number of merges in this phase. They are evenly spaced, with the last at the end of the phase."""
 
@@ -348,8 +333,8 @@ class ScheduleSpec(Section, frozen=True):
     """The phases of a custom schedule, in order. Required with `preset = "custom"` and not allowed otherwise."""
     traffic_bytes_max: Annotated[int, Meta(ge=TRAFFIC_BYTES_MIN, le=TRAFFIC_BYTES_MAX)] | UnsetType = UNSET
     """The run's traffic budget: the bytes that a member may send and receive together in any 30 days, including its
-    first download. Merges become less frequent only if the run would need more. Without it, there is no budget.
-    `train new` sets 400 GB, or the value of `--traffic`. It needs `preset = "adaptive"` and recipe 6 or later.
+    first download. Merges become less frequent to stay within it. `train new` sets 400 GB, or the value of
+    `--traffic`. It needs `preset = "adaptive"` and recipe 6 or later.
     """
 
     def __post_init__(self) -> None:
@@ -366,16 +351,14 @@ class MergeSpec(Section, frozen=True):
     """Merges, in which all members average their weights and a quorum commits the result."""
 
     replicas: Annotated[int, Meta(ge=1, le=16)] = 1
-    """Number of members that independently sum each partition of the model, so that their results can be
-    compared. Values above 1 guard against a member that sums incorrectly, but multiply the upload traffic.
+    """Number of members that independently sum each partition of the model, so that their results can be compared.
+    Values above 1 guard against a member that sums incorrectly, but multiply the upload traffic.
     """
     wait_s_max: Annotated[float, Meta(ge=1, le=86400)] = 60.0
-    """The longest that a merge waits for stragglers after the first member is ready, in seconds. Raise it if
-    members differ widely in speed.
-    """
+    """The longest that a merge waits for stragglers after the first member is ready, in seconds."""
     period_s: Annotated[float, Meta(ge=1, le=604_800)] = 300.0
-    """Liveness period, in seconds. A member that has been silent for three periods no longer counts towards
-    the quorum. Lower it to resume merging sooner after a crash; raise it on unreliable networks.
+    """Liveness period, in seconds. A member that has been silent for three periods no longer counts towards the
+    quorum. Raise it on unreliable networks.
     """
     newcomers: Literal["light", "earned"] | UnsetType = UNSET
     """How new members count; set it for runs that strangers can join. With `earned`, a new member gains its weight
@@ -406,19 +389,18 @@ class NesterovSpec(Section, frozen=True, kw_only=True, tag_field="kind", tag="ne
     """Outer Nesterov momentum, or its upper limit with `variance_correction = "momentum"`."""
     warmup: Annotated[float, Meta(ge=0, le=1)] = 0.0
     """Fraction of the run's merges over which `rate` and `momentum` ramp linearly from plain averaging (1 and 0) to
-    their set values. A fixed momentum hurts early in training.
+    their set values.
     """
     wire: UpdateWire = "e3m0"
     """The codec for pseudo-gradients (docs/ALGORITHMS.md). `nf2z` takes 2 bits per value, and `sign` (from recipe 5)
     takes 1. `top64` is experimental and not recommended.
     """
     streaming: bool = False
-    """Streaming DiLoCo (arXiv 2501.18512): each merge except the first and last covers one fragment, in
-    rotation, so transfers are smaller. Requires `exchange.fragments` of 2 or more. Lower
-    `exchange.every_steps` by the same factor to merge each weight as often as before.
+    """Streaming DiLoCo (arXiv 2501.18512): each merge except the first and last covers one fragment, in rotation,
+    so transfers are smaller. Requires `exchange.fragments` of 2 or more.
     """
     shards: Annotated[int, Meta(ge=2, le=16)] | UnsetType = UNSET
-    """From recipe 5, merge the model in this many equal parts, one after the other, so that each merge arrives
+    """From recipe 5, divide the model into this many shards, and merge one at a time, so that each merge arrives
     sooner. Unlike `streaming`, it works with any model.
     """
     variance_correction: bool | Literal["momentum"] | UnsetType = UNSET
@@ -442,8 +424,7 @@ class NesterovSpec(Section, frozen=True, kw_only=True, tag_field="kind", tag="ne
 
 class PairsSpec(Section, frozen=True, kw_only=True, tag_field="kind", tag="pairs"):
     """Experimental: NoLoCo (Kolehmainen et al., arXiv 2506.10911). Each exchange pairs two members, which both step
-    towards their average, each with its own momentum. Merges average weights without an outer optimizer. Not
-    recommended.
+    towards their average. Merges average weights without an outer optimizer. Not recommended.
     """
 
     rate: Annotated[float, Meta(gt=0, le=2)] = 0.7
@@ -451,7 +432,7 @@ class PairsSpec(Section, frozen=True, kw_only=True, tag_field="kind", tag="pairs
     members drift apart.
     """
     momentum: Annotated[float, Meta(ge=0, lt=1)] = 0.5
-    """Outer momentum (alpha in the paper). Higher values require a lower `rate`."""
+    """Outer momentum (alpha in the paper)."""
 
     def __post_init__(self) -> None:
         if self.rate > (most := pair_rate_max(self.momentum)):
@@ -465,20 +446,19 @@ OuterSpec: TypeAlias = PlainOuterSpec | NesterovSpec | PairsSpec
 
 
 class OneByteSpec(Section, frozen=True):
-    """One-byte mode, for very slow or intermittent links. Members send probes, which are one-byte moves along shared
-    random directions, and every member applies every probe. With `[model.lora]`, it trains small adapters. Without,
+    """One-byte mode, for very slow or intermittent links. With `[model.lora]`, it trains small adapters. Without,
     it trains the weights themselves with two forward passes per probe, which is far slower.
     """
 
     base: Annotated[str, Meta(pattern=r"^([0-9a-f]{64})?\Z")] = ""
-    """Hash of the adapters' subspace or else of the base weights, in hex. It is filled in when the run starts. If it
-    stays empty, all members start from the same random weights.
+    """Hash of the adapters' subspace or else of the base weights. It is filled in when the run starts. If it stays
+    empty, all members start from the same random weights.
     """
     trained: Annotated[
         tuple[Annotated[str, Meta(min_length=1, max_length=256)], ...], Meta(max_length=64)
     ] = ("*",)
-    """Glob patterns for the names of the parameters to train, such as `*.bias`. All others stay frozen.
-    Training fewer parameters makes probes less noisy and cheaper to apply. Not allowed with adapters.
+    """Glob patterns for the names of the parameters to train, such as `*.bias`. All others stay frozen. Not allowed
+    with adapters.
     """
     step_size: LearningRate = 1e-4
     """Learning rate. Lower it if the loss rises. With adapters, it is the peak length of a step in calibrated units,
@@ -489,13 +469,12 @@ class OneByteSpec(Section, frozen=True):
     with adapters, whose rate follows a cosine.
     """
     clip: Annotated[float, Meta(ge=1e-6, le=1e6)] = 10.0
-    """The largest slope that a byte can encode, in loss per unit step along a direction. Larger slopes are
-    clipped, and slopes below about 1/240 of it round to zero. One probe moves a parameter by at most
-    `step_size` x `clip`. Not allowed with adapters.
+    """The largest slope that a byte can encode, in loss per unit step along a direction. Slopes below about 1/240
+    of it round to zero. Not allowed with adapters.
     """
     epsilon: Annotated[float, Meta(ge=1e-6, le=1.0)] = 1e-3
     """Perturbation size: the two forward passes of a probe shift each trained parameter, or with adapters all
-    together, by plus and minus this value. Raise it if rounding noise hides the difference.
+    together, by plus and minus this value.
     """
     probes: Annotated[int, Meta(ge=1, le=1024)] = 1
     """Probes per step, at most `batch_records`. With adapters, members send fewer if the links are too slow. Without,
@@ -510,15 +489,11 @@ class OneByteSpec(Section, frozen=True):
     bounds the cost of applying any number of probes, which helps large swarms. Not allowed with adapters.
     """
     batch_records: Annotated[int, Meta(ge=1, le=4096)] = 64
-    """The most probes that are signed and sent in one batch. Larger batches spread the cost of the signature
-    but reach peers later.
-    """
+    """The most probes that are signed and sent in one batch."""
     batch_s_max: Annotated[float, Meta(ge=0.1, le=3600)] = 10.0
     """The longest that a probe waits for its batch to fill before it is sent, in seconds."""
     snapshot_records: Annotated[int, Meta(ge=0, le=1 << 40)] = 65_536
-    """Probes between snapshots of the weights, or 0 for no snapshots. New members start from the latest
-    snapshot instead of replaying every probe, and a forked log cannot undo probes before it.
-    """
+    """Probes between snapshots of the weights, or 0 for no snapshots. New members start from the latest one."""
     snapshot_votes: Annotated[int, Meta(ge=1, le=1024)] = 2
     """Number of members that must compute the same snapshot before any node trusts it. Raise it in swarms
     that strangers can join.
@@ -530,13 +505,12 @@ class OneByteSpec(Section, frozen=True):
     limit. A few times one member's fair share stops a member from flooding the swarm.
     """
     log_reach: Annotated[int, Meta(ge=4096, le=1 << 30)] = 65_536
-    """How far a batch's clock (the number of probes its author had applied) may run ahead of the probes that
-    count so far. A batch further ahead waits.
+    """How far a batch's clock (the number of probes its author had applied) may run ahead of the probes that count
+    so far.
     """
     log_opening_cost: Annotated[int, Meta(ge=0, le=1 << 30)] = 16_384
-    """Penalty, in probes, each time a member starts a new log: the swarm must apply this many more probes,
-    beyond `log_reach`, before the new log counts. It stops members from evading `log_allowance` by
-    restarting.
+    """Penalty, in probes, each time a member starts a new log: the swarm must apply this many more probes, beyond
+    `log_reach`, before the new log counts. It stops members from evading `log_allowance` by restarting.
     """
 
     def __post_init__(self) -> None:

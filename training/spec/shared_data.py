@@ -27,8 +27,8 @@ SHARDED_READING_POWER = 0.3
 
 
 class SharedDataSpec(Section, frozen=True, kw_only=True):
-    """Training data that the run brings with it. Members download these files, from the Hugging Face Hub or
-    from other members, so anyone who can join the run can read them. `train new --share-data` writes this section.
+    """Members download the run's data from the Hugging Face Hub or from other members, so anyone who can join the
+    run can read them. `train new --share-data` writes this section.
     """
 
     description: Annotated[str, Meta(max_length=200)] = ""
@@ -41,7 +41,7 @@ class SharedDataSpec(Section, frozen=True, kw_only=True):
     ) = UNSET
     """The data set's repository on the Hub. If omitted, the data is the founder's files, which only members serve."""
     revision: Annotated[str, Meta(pattern=r"^[0-9a-f]{40}\Z")] | UnsetType = UNSET
-    """The commit of that repository, as 40 hex digits."""
+    """The commit of that repository."""
     config: _Word | UnsetType = UNSET
     """The data set's config, if one was named."""
     split: _Word | UnsetType = UNSET
@@ -49,20 +49,19 @@ class SharedDataSpec(Section, frozen=True, kw_only=True):
     slice: Annotated[str, Meta(pattern=r"^\[[0-9.%:-]{1,30}\]\Z")] | UnsetType = UNSET
     """The part of a streamed split to train on, such as `[:10%]`."""
     streamed: bool | UnsetType = UNSET
-    """Each member downloads only the parts that it reads, from the Hub. This needs recipe 3."""
+    """Each member downloads only the parts that it reads, from the Hub. This needs recipe 3 or later."""
     epochs: Annotated[float, Meta(gt=0, le=1e9)] | UnsetType = UNSET
     """The run ends before `train.steps` once its members together have read the data this many times, and the
     learning rate decays accordingly. If omitted, each additional member adds epochs.
     """
     swarm_epochs_max: Annotated[float, Meta(gt=0, le=1e9)] | UnsetType = UNSET
-    """A swarm learns less from each token than one machine, so it reads more than `epochs` to reach about the same
-    loss, but at most this many epochs. If omitted, `epochs` holds for any number of members. This needs recipe 4
-    or later.
+    """A swarm reads more than `epochs` to reach one machine's loss, but at most this many epochs. If omitted,
+    `epochs` holds for any number of members. This needs recipe 4 or later.
     """
     size_bytes: Annotated[int, Meta(ge=1, le=SHARED_BYTES_MAX)]
     """The size of the files. A member downloads exactly this much, unless they are streamed."""
     listing: Annotated[str, Meta(pattern=r"^[0-9a-f]{64}\Z")]
-    """Hash of the list of the files and their hashes, in hex. Do not change it."""
+    """Hash of the list of the files and their hashes. Do not change it."""
     listing_bytes: Annotated[int, Meta(ge=1, le=LISTING_BYTES_MAX)]
     """Size of that list, in bytes. Do not change it."""
     columns: Annotated[tuple[Annotated[str, Meta(max_length=200)], ...], Meta(max_length=64)] = ()
