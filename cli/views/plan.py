@@ -22,7 +22,7 @@ from gossamer.node.shared_data.data_text import forgetting_remedy, share_text, s
 from gossamer.training.data.parsing.columns import Columns
 from gossamer.training.one_byte.subspace import BASIS_CODEC
 from gossamer.training.privacy.spent import epsilon_text
-from gossamer.training.spec.models import CustomSpec, GptSpec, MlpSpec
+from gossamer.training.spec.models import CustomSpec, MlpSpec
 from gossamer.training.spec.pretraining import TOKENS_PER_PARAMETER
 from gossamer.training.spec.run_spec import RunSpec
 from gossamer.training.spec.sections import StdlibDataSpec
@@ -431,8 +431,7 @@ def _step_size(spec: RunSpec) -> str:
         return pluralize(StepPlan.of(spec.train).sequences, "example")
     if spec.privacy:
         return f"about {pluralize(StepPlan.of(spec.train).sequences, 'record')}"
-    unit = "byte" if isinstance(spec.model, GptSpec) else "token"
-    return pluralize(spec.step_tokens, unit)
+    return pluralize(spec.step_tokens, spec.model.unit)
 
 
 def _sharing_lines(spec: RunSpec) -> list[str]:

@@ -24,8 +24,7 @@ from gossamer.training.codecs.plain import FP32
 from gossamer.training.layout import ParameterLayout
 from gossamer.training.models import huggingface
 from gossamer.training.models.adapters import lora
-from gossamer.training.models.builtin.gpt import GPT
-from gossamer.training.models.builtin.mlp import MLP
+from gossamer.training.models.builtin.registry import builtin_model
 from gossamer.training.models.definition.attachments import attachment_names
 from gossamer.training.models.definition.pretrained_config import (
     CONFIG,
@@ -55,7 +54,7 @@ from gossamer.training.models.pretrained import (
     Pretrained,
 )
 from gossamer.training.models.tuning.adapter_start import AdapterStart
-from gossamer.training.spec.models import HuggingFaceSpec, MlpSpec
+from gossamer.training.spec.models import GptSpec, HuggingFaceSpec, MlpSpec
 from gossamer.training.spec.run_spec import RunSpec, check_one_byte_size, parse_run_spec, run_id, spec_as_toml
 from gossamer.training.spec.sections import OneByteSpec
 from gossamer.training.tokens.special_tokens import check_embedded, with_untrained_tokens
@@ -147,9 +146,8 @@ async def spec_based_on(
 
 def build_builtin_model(spec: RunSpec) -> nn.Module:
     """Build a built-in model from its spec alone. Its weights are arbitrary."""
-    assert not isinstance(spec.model, HuggingFaceSpec)
-    build = MLP if isinstance(spec.model, MlpSpec) else GPT
-    return build(spec.model, torch.Generator())  # type: ignore[arg-type]
+    assert isinstance(spec.model, GptSpec | MlpSpec)
+    return builtin_model(spec.model, torch.Generator())
 
 
 def pack_start(path: Path, layout: ParameterLayout) -> bytes:

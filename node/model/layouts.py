@@ -20,7 +20,7 @@ from gossamer.gossip.stored_file import HASHED_JSON, StoredFile
 from gossamer.node.downloads.providers import RETRY_S, BaseProviders
 from gossamer.node.model.requests import ModelFacts
 from gossamer.training.layout import ParameterLayout
-from gossamer.training.spec.models import PARAMETERS_MAX, HuggingFaceSpec, MlpSpec
+from gossamer.training.spec.models import PARAMETERS_MAX
 from gossamer.training.spec.run_spec import RunSpec
 from gossamer.training.spec.tensor_table import TensorEntry, pack_table, unpack_table
 
@@ -90,8 +90,5 @@ async def fetch_layout(
 
 def facts_without_model(spec: RunSpec, layout: ParameterLayout) -> ModelFacts:
     model = spec.model
-    unit = (
-        "token" if isinstance(model, HuggingFaceSpec) else "example" if isinstance(model, MlpSpec) else "byte"
-    )
-    facts = ModelFacts(device="", parameters=model.parameters, unit=unit)
+    facts = ModelFacts(device="", parameters=model.parameters, unit=model.unit)
     return replace(facts, parameters_trained=layout.total) if layout.total < model.parameters else facts

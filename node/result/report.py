@@ -8,21 +8,19 @@ from gossamer.node.result.comparison import Comparison
 from gossamer.node.shared_data.data_text import forgetting_remedy, share_text
 from gossamer.node.status import MemberPart, RunResult, SourceResult
 from gossamer.training.privacy.spent import epsilon_text
-from gossamer.training.spec.models import CustomSpec, GptSpec, HuggingFaceSpec, MlpSpec
 from gossamer.training.spec.run_spec import RunSpec
 
 MEMBERS_NAMED_MAX = 8
 NEW_TEXT = "the new text"
 GENERAL_TEXT = "general text"
 VERDICTS = {"improved": "the model improved", "worse": "the model got worse", "unclear": "no clear change"}
-UNITS = {HuggingFaceSpec: "token", GptSpec: "byte", MlpSpec: "example", CustomSpec: "step"}
 
 
 def run_result(
     spec: RunSpec, losses: Comparison, history: RunHistory, own: str = "this machine"
 ) -> RunResult:
     """``own`` is what the sentences call the member that has this ``history``."""
-    unit, members = UNITS[type(spec.model)], _parts(history)
+    unit, members = spec.model.unit, _parts(history)
     tokens = sum(member.tokens or 0 for member in members)
     own_tokens = _merged_tokens(history, history.own_peer) or 0
     trained_s = alone_s = None

@@ -7,8 +7,7 @@ from torch import Tensor
 
 from gossamer.training.inner.tasks import Task, init_generator
 from gossamer.training.models.adapters import lora
-from gossamer.training.models.builtin.gpt import GPT
-from gossamer.training.models.builtin.mlp import MLP
+from gossamer.training.models.builtin.registry import builtin_model
 from gossamer.training.models.loading import pretrained_weights
 from gossamer.training.models.tuning.tuned_model import TunedModel
 from gossamer.training.spec.models import GptSpec, MlpSpec
@@ -25,8 +24,7 @@ def untrained_weights(
 ) -> dict[str, Tensor]:
     """Return the initial values on the CPU, ignoring ``spec.start``. Raises PretrainedError."""
     if isinstance(spec.model, GptSpec | MlpSpec):
-        generator = init_generator(spec, peer)
-        built = GPT(spec.model, generator) if isinstance(spec.model, GptSpec) else MLP(spec.model, generator)
+        built = builtin_model(spec.model, init_generator(spec, peer))
         return {name: parameter.detach() for name, parameter in built.named_parameters()}
     assert isinstance(task, TunedModel)
     assert task.folder is not None

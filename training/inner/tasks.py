@@ -29,8 +29,7 @@ from gossamer.training.devices.selection import resolve_device
 from gossamer.training.inner.execution import streaming_of
 from gossamer.training.inner.language_task import LanguageTask, first_rows, source_of
 from gossamer.training.inner.memory.memory_plan import MemoryPlan
-from gossamer.training.models.builtin.gpt import GPT
-from gossamer.training.models.builtin.mlp import MLP
+from gossamer.training.models.builtin.registry import builtin_model
 from gossamer.training.models.pretrained import Pretrained
 from gossamer.training.models.streaming.layer_stream import Streaming
 from gossamer.training.models.streaming.loading import FrozenBase
@@ -200,7 +199,7 @@ class _ByteTask:
     def __init__(
         self, spec: RunSpec, model: GptSpec, generator: torch.Generator, device: torch.device
     ) -> None:
-        self.model = GPT(model, generator).to(device)
+        self.model = builtin_model(model, generator).to(device)
         self.unit = "byte"
         self.batch_tokens = spec.train.batch * model.context
         self.device = device
@@ -314,7 +313,7 @@ class LabelledTask:
     ) -> None:
         assert isinstance(spec.data, NpzDataSpec)
         data = data.limit_held_out(spec.data.held_out_examples)
-        self.model = MLP(model, generator).to(device)
+        self.model = builtin_model(model, generator).to(device)
         self.unit = "example"
         self.batch_tokens = spec.train.batch
         self.summary = data.summary

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import itertools
-from typing import Annotated, Literal, TypeAlias
+from typing import Annotated, ClassVar, Literal, TypeAlias
 
 import msgspec
 from msgspec import UNSET, Meta, UnsetType
@@ -41,6 +41,8 @@ def _check_size(parameters: int) -> None:
 class GptSpec(Section, frozen=True, kw_only=True, tag_field="kind", tag="gpt"):
     """The built-in byte-level GPT, trained on text."""
 
+    unit: ClassVar[str] = "byte"
+
     vocab: Literal[256] = 256
     """Vocabulary size. Always 256, because each token is one byte."""
     layers: Annotated[int, Meta(ge=1, le=128)] = 6
@@ -65,6 +67,8 @@ class GptSpec(Section, frozen=True, kw_only=True, tag_field="kind", tag="gpt"):
 
 class MlpSpec(Section, frozen=True, kw_only=True, tag_field="kind", tag="mlp"):
     """The built-in multi-layer perceptron, a classifier for labelled examples. Requires `data.source = "npz"`."""
+
+    unit: ClassVar[str] = "example"
 
     inputs: Annotated[int, Meta(ge=1, le=65536)]
     """Number of features per example."""
@@ -147,6 +151,8 @@ class HuggingFaceSpec(Section, frozen=True, kw_only=True, tag_field="kind", tag=
     DIRECTORY`.
     """
 
+    unit: ClassVar[str] = "token"
+
     name: HubModelName | UnsetType = UNSET
     """The model's repository on the Hugging Face Hub, such as `distilbert/distilgpt2`."""
     revision: Annotated[str, Meta(pattern=r"^[0-9a-f]{40}\Z")] | UnsetType = UNSET
@@ -213,6 +219,8 @@ class CustomSpec(Section, frozen=True, kw_only=True, tag_field="kind", tag="cust
     write it by hand.
     """
 
+    unit: ClassVar[str] = "step"
+
     tensors: str
     """The names and shapes of the merged parameters and buffers, compressed."""
     parameters: Annotated[int, Meta(ge=1)]
@@ -242,6 +250,7 @@ class CustomSpec(Section, frozen=True, kw_only=True, tag_field="kind", tag="cust
 
 
 ModelSpec: TypeAlias = GptSpec | MlpSpec | HuggingFaceSpec | CustomSpec
+"""Each has a ``unit``, which is what its loss is averaged over."""
 
 
 def describe_model(model: ModelSpec) -> str:

@@ -26,7 +26,6 @@ from gossamer.node.home.folder import Home
 from gossamer.node.model.chat_models import LoadedModel, load_last_result
 from gossamer.node.model.chat_request import Chat, ChatReply
 from gossamer.node.result.examples import read_examples
-from gossamer.node.result.report import UNITS
 from gossamer.node.runs.past_runs import PastRun
 from gossamer.node.runs.stored_run import StoredRun
 from gossamer.node.status import EMPTY_STATUS
@@ -78,7 +77,7 @@ async def read_stored_node(home: Home, run: PastRun) -> MonitoredNode:
         step=run.own_step,
         run_step=None if spec.is_custom else stored.step,
         steps_total=0 if spec.is_custom else spec.train.steps,
-        unit="record" if spec.privacy else UNITS[type(spec.model)],
+        unit="record" if spec.privacy else spec.model.unit,
         curve=(await read_curve(stored.disk)).summary(),
         contributions=history.contributions(),
         result=stored.result,
