@@ -143,11 +143,12 @@ def _at_real_counts(swarm: Swarm) -> Row:
 
 
 ROWS = {
-    "two": _at_real_counts(Swarm((Member(),) * 2)),
     "four": _at_real_counts(_FOUR),
     "sixteen": _at_real_counts(_SIXTEEN),
     "unequal": _at_real_counts(Swarm((Member(), Member(6), Member(6)))),
     "public": _at_real_counts(replace(_SIXTEEN, is_public=True)),
+    "four-unsharded": _at_real_counts(replace(_FOUR, shards=1)),
+    "four-2-bits": _at_real_counts(replace(_FOUR, wire="nf2z")),
     "crowd": _at_real_counts(Swarm(_CROWD, latency_s=0.05, visit_s=4 * 3600.0)),
     # As many rotations as 400 GB leave a week's run: 1.1B parameters with four members, and 1.75B with sixteen.
     "four-budget": _at_real_counts(replace(_FOUR, budget_gb=127)),

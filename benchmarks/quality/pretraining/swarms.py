@@ -8,8 +8,9 @@ from msgspec.structs import replace
 
 from benchmarks.merge.real_size.cases import MILLIONS, Case
 from gossamer.training.spec.defaults import for_strangers
-from gossamer.training.spec.pretraining import TOKENS_PER_PARAMETER
+from gossamer.training.spec.pretraining import SHARDS, TOKENS_PER_PARAMETER
 from gossamer.training.spec.run_spec import RunSpec
+from gossamer.training.spec.sections import UpdateWire
 
 REAL_TOKENS_PER_S = 40_900
 """An RTX 4090 on a 360M model, by the trace of ``benchmarks.throughput.pretraining_estimate``."""
@@ -33,7 +34,9 @@ class Swarm:
     visit_s: float = 0.0
     """The time after which a member leaves and another joins, or 0 if all stay."""
     budget_gb: float = field(default=0.0, repr=False)
-    """The run's traffic budget, or 0. Stored results identify it by the spec."""
+    """The run's traffic budget, or 0. Stored results identify it and the next two fields by the spec."""
+    shards: int = field(default=SHARDS, repr=False)
+    wire: UpdateWire = field(default="sign", repr=False)
     millions: int = MILLIONS
     """The size of the real model."""
     alone_s: float = ALONE_S
@@ -44,7 +47,8 @@ class Swarm:
         return sum(1 / member.slowdown for member in self.members)
 
     def real_spec(self) -> RunSpec:
-        return self._with_rules(Case("join", size=self.millions, budget=self.budget_gb).spec)
+        spec = Case("join", size=self.millions, budget=self.budget_gb, shards=self.shards).spec
+        return self._with_rules(replace(spec, outer=replace(spec.outer, wire=self.wire)))
 
     def with_real_merges(self, spec: RunSpec) -> RunSpec:
         """Give the spec of a smaller model the real one's outer step, and this swarm's rules."""
