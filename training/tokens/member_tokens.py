@@ -196,7 +196,7 @@ class _OpenShards:
         self, request: TokenRequest, source: Source, location: DataLocation, encoder: Encoder | None
     ) -> None:
         assert location.cache is not None
-        log.info("preparing the first shard of the data", activity=True)
+        log.info("preparing the first excerpt of the data", activity=True)
         self.report = ReadReport()
         self.data = data = ShardedData(source, location, location.cache / FOLDER, self.report)
         self.tokenizer = ShardTokenizer(
