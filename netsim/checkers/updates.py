@@ -32,6 +32,7 @@ from gossamer.p2p.transport import PeerId
 from gossamer.training.codecs.closing import codec_for
 from gossamer.training.codecs.codec import BlockCodec
 from gossamer.training.codecs.plain import FP32
+from gossamer.training.codecs.signs import SCALE_ROUNDING, Signs
 from gossamer.training.codecs.streaming import EncodedValues
 from gossamer.training.layout import TensorSpan
 from gossamer.training.outer.state import correction_of, outer_optimizer_of
@@ -182,6 +183,8 @@ class ExactUpdates(BaseChecker):
                     )
                 if error_feedback:
                     error = torch.from_numpy(expected) - wire.decode(data, len(expected))
+                    if isinstance(wire, Signs):
+                        error[error.abs() <= SCALE_ROUNDING * torch.from_numpy(expected).abs()] = 0.0
                     pending[result.update] = partition, error.to(residual_dtype).float().numpy()
 
             return summed

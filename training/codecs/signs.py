@@ -13,6 +13,9 @@ from torch import Tensor
 from gossamer.training.codecs.blocks import DifferenceCodec, sum_by_halves
 from gossamer.training.codecs.codec import bytes_of, check_finite, check_scales, in_blocks
 
+SCALE_ROUNDING = 2.0**-20
+"""A bound on the relative rounding error of a block's scale."""
+
 
 class Signs(DifferenceCodec):
     """A set bit is minus the block's scale, and a clear bit is the scale. The first value is a byte's lowest bit.

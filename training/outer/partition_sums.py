@@ -18,8 +18,9 @@ from torch import Tensor
 from gossamer.common.buffers import Data, allocate_buffer, prefetch
 from gossamer.training.codecs.closing import codec_for, read_values
 from gossamer.training.codecs.codec import BlockCodec
+from gossamer.training.codecs.signs import SCALE_ROUNDING, Signs
 from gossamer.training.codecs.streaming import EncodedValues, block_slices, encode_blocks
-from gossamer.training.kernels import BLOCK, as_tensor, subtract
+from gossamer.training.kernels import BLOCK, Values, as_tensor, subtract
 from gossamer.training.moments import MomentAccumulator, Moments
 from gossamer.training.outer.averaging import average_with_agreement
 from gossamer.training.outer.leveling import leveled
@@ -79,6 +80,19 @@ def _plus(values: Tensor, residual: Tensor | None, at: slice) -> Tensor:
     return values.add_(0.0 if residual is None else residual[at].float())
 
 
+def _compression_error(total: Tensor, sent: Values, codec: BlockCodec) -> Tensor:
+    """Return what ``sent`` lacks of ``total``, which is overwritten.
+
+    Signs give all nonzero values of a block one magnitude. If the rounding error of a scale were kept, the next sum
+    would therefore move values that it has not trained, at the expense of those that it has.
+    """
+    if not isinstance(codec, Signs):
+        return subtract(total, sent, out=total)
+    rounding = total.abs().mul_(SCALE_ROUNDING)
+    error = subtract(total, sent, out=total)
+    return error.masked_fill_(error.abs() <= rounding, 0.0)
+
+
 class ErrorFeedbackResidual:
     """An owner's accumulated compression error for a partition of ``count`` values. It is added to the next sum.
 
@@ -124,9 +138,8 @@ class ErrorFeedbackResidual:
                 average = average_with_agreement(parts).values
                 if result.correction is not None:
                     result.correction.apply(at, average)
-                self._values[at] = subtract(
-                    average.add_(self._values[at].float()), sent.part(at), out=average
-                )
+                total = average.add_(self._values[at].float())
+                self._values[at] = _compression_error(total, sent.part(at), result.codec)
         return self._values
 
     def _allocate(self) -> Tensor:

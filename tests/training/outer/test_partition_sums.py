@@ -11,6 +11,7 @@ from torch import Tensor
 from gossamer.training.codecs import streaming
 from gossamer.training.codecs.plain import FP32
 from gossamer.training.codecs.registry import UPDATE_CODECS
+from gossamer.training.kernels import BLOCK
 from gossamer.training.layout import TensorSpan
 from gossamer.training.outer.averaging import weighted_average
 from gossamer.training.outer.mixing import EXCESS_MAX, MeasuredValues, RejectedValues
@@ -220,6 +221,30 @@ def test_a_spilled_residual_carries_the_compression_error_in_half_the_bytes() ->
     assert spilled.values().nbytes == 2 * count
     spilled.prefetch()
     torch.testing.assert_close(spilled.values().float(), exact.values(), rtol=0.01, atol=0)
+
+
+@pytest.mark.parametrize("is_half", [False, True])
+def test_rounding_of_a_scale_does_not_spread_later_sums_over_untrained_values(is_half: bool) -> None:
+    """Each sum trains other values of every block, and by the same amount, so signs can carry it exactly."""
+    codec, blocks, generator = UPDATE_CODECS["sign"], 64, torch.Generator().manual_seed(0)
+    count = blocks * BLOCK
+    residual = ErrorFeedbackResidual(count, is_half=is_half)
+    for trained in (slice(0, 22), slice(22, 36), slice(36, 250), slice(250, 255)):
+        values = torch.zeros(count)
+        values.view(blocks, BLOCK)[:, trained] = torch.randn(blocks, 1, generator=generator)
+        earlier = residual.values()
+        data = codec.encode(values if earlier is None else values + earlier)
+        torch.testing.assert_close(codec.decode(data, count), values)
+        residual.add(
+            PartitionSum(data, codec, [(streaming.EncodedValues(FP32, FP32.encode(values), count), 1)])
+        )
+
+
+def test_a_residual_keeps_the_compression_error_of_signs() -> None:
+    codec, values = UPDATE_CODECS["sign"], random_values(1, 1.0)
+    residual, data = ErrorFeedbackResidual(COUNT), codec.encode(values)
+    residual.add(PartitionSum(data, codec, [(streaming.EncodedValues(FP32, FP32.encode(values), COUNT), 1)]))
+    torch.testing.assert_close(codec.decode(data, COUNT) + residual.values(), values, rtol=1e-6, atol=1e-6)
 
 
 @pytest.mark.parametrize(("other_size", "faulty"), [(1e-3, 1), (1000.0, None)], ids=["alone", "all"])
