@@ -159,9 +159,12 @@ class BuiltinDriver:
         self._mode.volunteering.update()
 
     def _awaits_weights(self) -> bool:
+        """Recovery needs no quorum, so a problem with the next merge does not end the wait for it."""
         merger, host = self._mode.merger, self._mode.merge_host
         is_starting = host.progress.based_on != merger.head or host.progress.needs_slots
-        is_recovering = host.held.is_recovering and not (self._mode.merges.problem or merger.problem)
+        is_recovering = host.held.is_recovering and not (
+            self._mode.merges.problem or host.held.has_begun_adopting
+        )
         return merger.is_catching_up or (
             merger.head_record is not None
             and is_starting

@@ -35,18 +35,17 @@ def test_a_member_alone_merges_again_after_a_flipped_bit_has_destroyed_its_merge
     assert run_latest(150022) == []
 
 
+def test_a_restarted_member_awaits_its_weights_although_the_next_merge_has_no_quorum():
+    assert run_latest(150045) == []
+
+
+def test_an_owners_rounding_errors_do_not_hold_back_its_later_steps():
+    assert run_latest(150082) == []
+
+
 def test_an_offer_that_only_another_branch_has_merged_is_at_worst_repeated():
     """The member has kept those steps as unmerged, and no longer has the slot when the branches are combined."""
     others = [
         each for each in run_latest(140011) if not each.what.startswith("has lost 0 steps and repeated")
     ]
     assert others == []
-
-
-@pytest.mark.parametrize(
-    ("seed", "known"),
-    [(150045, "has lost 1 steps and repeated 0"), (150082, "the final model lacks 6 of its steps")],
-    ids=["a step while a restart replaces the weights", "one shard of a few steps in a merge made alone"],
-)
-def test_a_known_loss_does_not_grow(seed, known):
-    assert [each for each in run_latest(seed) if not each.what.startswith(known)] == []

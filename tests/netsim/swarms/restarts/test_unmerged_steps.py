@@ -67,7 +67,8 @@ def test_member_that_skips_the_merge_of_its_contribution_keeps_its_later_steps(s
     simulate(script)
 
 
-def test_restarted_member_takes_no_step_that_its_last_merge_would_overwrite(simulate):
+@pytest.mark.parametrize("problem", ["", "the next merge has no quorum"], ids=["usual", "blocked"])
+def test_restarted_member_takes_no_step_that_its_last_merge_would_overwrite(simulate, problem):
     async def script(world, missing):
         first, second = (machine.node for machine in world.machines)
         refuse_to_adopt(first, 2)
@@ -75,6 +76,7 @@ def test_restarted_member_takes_no_step_that_its_last_merge_would_overwrite(simu
         await trio.sleep(1)
         world.kill(0)
         first = await world.start(0)
+        first.mode.merger.member.problem = problem
         based_on = []
         Hook(trainer_of(first).learner.run_slice, print).before(
             lambda _: based_on.append(first.mode.merge_host.progress.based_on)
