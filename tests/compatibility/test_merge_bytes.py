@@ -68,7 +68,7 @@ DIGESTS = {
     (6, "public"): "d7ba3b0aa512930e983173711e70d1ea",
     (6, "gpt"): "bf9a89b92a16e0ba9ee5fe5ad80f9b1f",
     (6, "pretraining"): "bf9a89b92a16e0ba9ee5fe5ad80f9b1f",
-    (6, "sharded"): "48e02417f19016a750b104088c1c44e9",
+    (6, "sharded"): "93bcdd4b619ced9c815466723daa7866",
 }
 """By recipe and kind of run. Version 0.5.0 computed those of recipes 1 to 5, which must never change."""
 

@@ -80,27 +80,15 @@ def _plus(values: Tensor, residual: Tensor | None, at: slice) -> Tensor:
     return values.add_(0.0 if residual is None else residual[at].float())
 
 
-def _compression_error(total: Tensor, sent: Values, codec: BlockCodec) -> Tensor:
-    """Return what ``sent`` lacks of ``total``, which is overwritten.
-
-    Signs give all nonzero values of a block one magnitude. If the rounding error of a scale were kept, the next sum
-    would therefore move values that it has not trained, at the expense of those that it has.
-    """
-    if not isinstance(codec, Signs):
-        return subtract(total, sent, out=total)
-    rounding = total.abs().mul_(SCALE_ROUNDING)
-    error = subtract(total, sent, out=total)
-    return error.masked_fill_(error.abs() <= rounding, 0.0)
-
-
 class ErrorFeedbackResidual:
     """An owner's accumulated compression error for a partition of ``count`` values. It is added to the next sum.
 
     If it ``is_half``, it is kept in bf16, whose rounding is far below a codec's error.
     """
 
-    def __init__(self, count: int, *, is_half: bool = False) -> None:
+    def __init__(self, count: int, *, is_half: bool = False, drops_scale_rounding: bool = True) -> None:
         self._count = count
+        self._drops_scale_rounding = drops_scale_rounding
         self._dtype = torch.bfloat16 if is_half else torch.float32
         self._is_in_file = False
         self._values: Tensor | None = None
@@ -139,8 +127,20 @@ class ErrorFeedbackResidual:
                 if result.correction is not None:
                     result.correction.apply(at, average)
                 total = average.add_(self._values[at].float())
-                self._values[at] = _compression_error(total, sent.part(at), result.codec)
+                self._values[at] = self._error(total, sent.part(at), result.codec)
         return self._values
+
+    def _error(self, total: Tensor, sent: Values, codec: BlockCodec) -> Tensor:
+        """Return what ``sent`` lacks of ``total``, which is overwritten.
+
+        Signs give all nonzero values of a block one magnitude. If the rounding error of a scale were kept, the next sum
+        would therefore move values that it has not trained, at the expense of those that it has.
+        """
+        if not (self._drops_scale_rounding and isinstance(codec, Signs)):
+            return subtract(total, sent, out=total)
+        rounding = total.abs().mul_(SCALE_ROUNDING)
+        error = subtract(total, sent, out=total)
+        return error.masked_fill_(error.abs() <= rounding, 0.0)
 
     def _allocate(self) -> Tensor:
         self._buffer = allocate_buffer(self._dtype.itemsize * self._count, spill=self._is_in_file)

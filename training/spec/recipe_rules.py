@@ -78,6 +78,8 @@ class RecipeRules:
     """A branch's work counts as many of a fast friend's tokens as the sums do, instead of twice the median."""
     has_model_shards: bool = True
     """Merges may rotate through shards and send signs, and pretraining holds its rate before a linear decay."""
+    drops_scale_rounding: bool = True
+    """With signs, an owner's residual omits the rounding errors of the blocks' scales."""
     has_closing_merges: bool = True
     has_fine_partitions: bool = True
     omits_unused_momentum: bool = True
@@ -114,7 +116,14 @@ class RecipeRules:
 
 
 _SIXTH = RecipeRules()
-_FIFTH = replace(_SIXTH, has_traffic_budgets=False, records_earlier_runs=False, has_repairs=False, reader=4)
+_FIFTH = replace(
+    _SIXTH,
+    has_traffic_budgets=False,
+    records_earlier_runs=False,
+    has_repairs=False,
+    drops_scale_rounding=False,
+    reader=4,
+)
 _FOURTH = replace(
     _FIFTH,
     draws_portably=False,
