@@ -1,6 +1,6 @@
 """Measures the figures in docs/RESULTS.md. It stores each result, and resumes if it is interrupted.
 
-    python -m benchmarks.one_byte.fine_tuning alone|swarm|links [--model NAME] [--seeds 1 2]
+    python -m benchmarks.one_byte.fine_tuning alone|forward|swarm|links [--model NAME] [--data KIND] [--seeds 1 2]
 
 Stored results apply until the spec changes. After changing the code, pass a new file to ``--kept``.
 """
@@ -28,7 +28,7 @@ from gossamer.node.heap import keep_freed_memory
 from gossamer.training.spec.run_spec import canonical_bytes, run_id
 
 KEPT = Path("benchmarks/results/one_byte.jsonl")
-ALONE_STEPS, ALONE_BYTES = 200, 16 << 10
+ALONE_STEPS, ALONE_BYTES = 200, 32 << 10
 SWARM_STEPS, SWARM_BYTES, STEP_S = 60, 6 << 10, 4.0
 """The bytes are those of each kind of held-out data that are evaluated."""
 MEZO_FIRST_RATE, MEZO_RATE_FACTOR, MEZO_SWEEP_SHARE = 1e-6, 3.0, 0.25
@@ -49,8 +49,8 @@ class Results:
         self, name: str, measure: Callable[[], dict[str, float]], *, one_byte: bool = False
     ) -> dict[str, float]:
         job = self.job
-        key = blake3(canonical_bytes(job.spec(one_byte=one_byte)) + name.encode()).hexdigest(length=16)
-        title = f"{job.model}, seed {job.seed}, {job.steps} steps: {name}"
+        title = f"{job.model}, {job.kind}, seed {job.seed}, {job.steps} steps: {name}"
+        key = blake3(canonical_bytes(job.spec(one_byte=one_byte)) + title.encode()).hexdigest(length=16)
         row = self._store.get(key) or self._store.add(Row(key=key, title=title, figures=measure()))
         print(
             f"{title}: {', '.join(f'{name} {value:.7g}' for name, value in row.figures.items())}", flush=True
@@ -58,33 +58,43 @@ class Results:
         return row.figures
 
 
-def alone(results: Results, tuning: Results) -> None:
-    """Compare one member's methods. MeZO's rate is tuned in shorter runs with the seed of ``tuning``."""
-    job, kind = results.job, KINDS[0]
-
-    def figures(train: Callable[..., Trained], **options: bool) -> dict[str, float]:
-        trained = train(job, kind, **options)
-        return {
-            "loss": job.loss(trained.weights, kind, ALONE_BYTES, one_byte=train is train_probes),
-            "cpu_s": trained.cpu_s,
-            "probes": trained.probes,
-        }
-
-    base = results.get("base", lambda: {"loss": job.loss({}, kind, ALONE_BYTES)})["loss"]
-    lora = results.get("LoRA", partial(figures, train_lora))
-    backward = results.get("probes", partial(figures, train_probes, forward_only=False), one_byte=True)
-    forward = results.get("forward only", partial(figures, train_probes, forward_only=True), one_byte=True)
-    rate = _best_mezo_rate(tuning, MEZO_SWEEP_SHARE * forward["cpu_s"])
-    mezo = results.get(f"MeZO at {rate:.2g}", partial(_mezo, job, rate, forward["cpu_s"]))
-    gains = [base - each["loss"] for each in (lora, backward, forward, mezo)]
+def alone(results: Results) -> None:
+    """Compare a member that backpropagates with LoRA."""
+    probes = _trained(results, "probes", train_probes, forward_only=False)
     print(
-        f"=> probes gain {gains[1] / gains[0]:.0%} of what LoRA does, with {backward['probes'] / job.steps:.0f} bytes"
-        f" per step; forward passes gain {gains[2] / gains[0]:.0%}, and MeZO {gains[3] / gains[0]:.1%}"
+        f"=> probes gain {_share_of_lora(results, probes['loss']):.0%} of what LoRA does,"
+        f" with {probes['probes'] / results.job.steps:.0f} bytes per step"
     )
 
 
+def forward(results: Results, tuning: Results) -> None:
+    """Compare the forward-only methods. MeZO's rate is tuned in shorter runs with the seed of ``tuning``."""
+    probes = _trained(results, "forward only", train_probes, forward_only=True)
+    rate = _best_mezo_rate(tuning, MEZO_SWEEP_SHARE * probes["cpu_s"])
+    mezo = results.get(f"MeZO at {rate:.2g}", partial(_mezo, results.job, rate, probes["cpu_s"]))
+    shares = [_share_of_lora(results, each["loss"]) for each in (probes, mezo)]
+    print(f"=> forward passes gain {shares[0]:.0%} of what LoRA does, and MeZO {shares[1]:.0%}")
+
+
+def _trained(results: Results, name: str, train: Callable[..., Trained], **options: bool) -> dict[str, float]:
+    job, one_byte = results.job, train is train_probes
+
+    def measure() -> dict[str, float]:
+        trained = train(job, job.kind, **options)
+        loss = job.loss(trained.weights, job.kind, ALONE_BYTES, one_byte=one_byte)
+        return {"loss": loss, "cpu_s": trained.cpu_s, "probes": trained.probes}
+
+    return results.get(name, measure, one_byte=one_byte)
+
+
+def _share_of_lora(results: Results, loss: float) -> float:
+    job = results.job
+    base = results.get("base", lambda: {"loss": job.loss({}, job.kind, ALONE_BYTES)})["loss"]
+    return (base - loss) / (base - _trained(results, "LoRA", train_lora)["loss"])
+
+
 def _mezo(job: Job, rate: float, cpu_s: float) -> dict[str, float]:
-    loss, steps = mezo_loss(job, KINDS[0], rate=rate, cpu_s=cpu_s, bytes_max=ALONE_BYTES)
+    loss, steps = mezo_loss(job, job.kind, rate=rate, cpu_s=cpu_s, bytes_max=ALONE_BYTES)
     return {"loss": min(1000.0, loss), "cpu_s": cpu_s, "steps": steps}
 
 
@@ -153,8 +163,11 @@ def main() -> None:
     parser = argparse.ArgumentParser(
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
-    parser.add_argument("table", choices=("alone", "swarm", "links"))
+    parser.add_argument("table", choices=("alone", "forward", "swarm", "links"))
     parser.add_argument("--model", choices=MODELS, default="pythia-14m")
+    parser.add_argument(
+        "--data", choices=KINDS, default=KINDS[0], help="the data of one member, and of a swarm's calibration"
+    )
     parser.add_argument("--seeds", type=int, nargs="+", default=[1, 2])
     parser.add_argument(
         "--set", action="append", default=[], metavar="KEY=VALUE", help="change the one-byte spec"
@@ -164,12 +177,12 @@ def main() -> None:
     structlog.configure(wrapper_class=structlog.make_filtering_bound_logger(logging.ERROR))
     torch.set_num_threads(1)
     keep_freed_memory()
-    steps = ALONE_STEPS if options.table == "alone" else SWARM_STEPS
-    seeds = [
-        Results(options.kept, Job(options.model, seed, steps, tuple(options.set))) for seed in options.seeds
-    ]
+    steps = ALONE_STEPS if options.table in ("alone", "forward") else SWARM_STEPS
+    jobs = [Job(options.model, seed, steps, tuple(options.set), options.data) for seed in options.seeds]
+    seeds = [Results(options.kept, job) for job in jobs]
+    tables = {"alone": alone, "forward": partial(forward, tuning=seeds[0]), "swarm": swarm, "links": links}
     for results in seeds:
-        {"alone": partial(alone, tuning=seeds[0]), "swarm": swarm, "links": links}[options.table](results)
+        tables[options.table](results)
 
 
 if __name__ == "__main__":

@@ -33,7 +33,9 @@ def data_file(kind: str) -> Path:
 
 def _records(kind: str) -> Iterable[str]:
     if kind == "prose":
-        return dict.fromkeys(piece for _, text in sorted(topics.topics.items()) for piece in _pieces(text))
+        # Some topics repeat others, which would put held-out text into the training data.
+        paragraphs = (each for _, text in sorted(topics.topics.items()) for each in text.split("\n\n"))
+        return _pieces("\n\n".join(dict.fromkeys(paragraphs)))
     library, headers = Path(sysconfig.get_path("stdlib")), Path(torch.__file__).parent / "include" / "c10"
     files = library.glob("*.py") if kind == "python" else headers.rglob("*.h")
     texts = (file.read_text(encoding="utf-8", errors="replace") for file in sorted(files))

@@ -49,6 +49,8 @@ class Job:
     steps: int
     changes: tuple[str, ...] = ()
     """Overrides of the one-byte spec, such as ``one_byte.step_size=0.05``."""
+    kind: str = KINDS[0]
+    """The founder's kind of data."""
 
     def spec(self, *, one_byte: bool, lora: bool = True) -> RunSpec:
         based = _based(self.model)[0].model
@@ -102,7 +104,7 @@ class Job:
         return AdapterLearner(spec, trainer, subspace, run=run)
 
     def calibration(self) -> tuple[bytes, float]:
-        """Return the subspace for the first kind of data, and the CPU seconds that it took."""
+        """Return the subspace for the founder's data, and the CPU seconds that it took."""
         return _calibration(replace(self, steps=1))
 
     def loss(
@@ -127,7 +129,7 @@ def _based(model: str) -> tuple[RunSpec, Pretrained, Path]:
 def _calibration(job: Job) -> tuple[bytes, float]:
     spec = job.spec(one_byte=True)
     # A founder calibrates on other batches than the first ones that it trains on.
-    task = replace(job, seed=job.seed + 1000).task(spec, KINDS[0])
+    task = replace(job, seed=job.seed + 1000).task(spec, job.kind)
     trainer = SubspaceTrainer(spec, task, replace(job.plan(spec), fast_paths=False), run=b"", peer="")
     began_s = time.process_time()
     return calibrate(trainer, spec.seed, lambda done, total: None), time.process_time() - began_s
