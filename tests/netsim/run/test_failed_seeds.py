@@ -43,9 +43,9 @@ def test_an_owners_rounding_errors_do_not_hold_back_its_later_steps():
     assert run_latest(150082) == []
 
 
-def test_an_offer_that_only_another_branch_has_merged_is_at_worst_repeated():
+@pytest.mark.sweep
+@pytest.mark.parametrize("seed", [140011, 159049])
+def test_an_offer_that_only_another_branch_has_merged_is_at_worst_repeated(seed):
     """The member has kept those steps as unmerged, and no longer has the slot when the branches are combined."""
-    others = [
-        each for each in run_latest(140011) if not each.what.startswith("has lost 0 steps and repeated")
-    ]
+    others = [each for each in run_latest(seed) if not each.what.startswith("has lost 0 steps and repeated")]
     assert others == []
