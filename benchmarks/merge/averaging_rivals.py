@@ -1,7 +1,6 @@
-"""Measures how long torchft and hivemind take to average the same number of values on the same machine.
+"""Measures how long torchft takes to average the same number of values on the same machine.
 
-Each gets its own virtual environment on first use, because their dependencies conflict. hivemind encrypts its
-traffic. torchft does not, and it depends on a central lighthouse process.
+It gets its own virtual environment on first use. It does not encrypt its traffic, and needs a central lighthouse.
 """
 
 from __future__ import annotations
@@ -17,31 +16,20 @@ import torch
 
 from gossamer.cli.testnet.node_process import free_ports
 
-PACKAGES = {
-    "torchft": (
-        "torchft-nightly",
-        "numpy",
-        "opentelemetry-sdk==1.39",
-        "opentelemetry-exporter-otlp-proto-http==1.39",
-    ),
-    "hivemind": ("hivemind",),
-}
+PACKAGES = (
+    "torchft-nightly",
+    "numpy",
+    "opentelemetry-sdk==1.39",
+    "opentelemetry-exporter-otlp-proto-http==1.39",
+)
 PROGRAMS = Path(__file__).parent / "rivals"
 RUN_S_MAX = 300.0
 
 
-def averaging_s(name: str, environments: Path, *, nodes: int, values: int, rounds: int) -> tuple[float, ...]:
+def torchft_s(environments: Path, *, nodes: int, values: int, rounds: int) -> tuple[float, ...]:
     """Return the slowest node's time for each round. The first round opens connections and is excluded."""
-    python = _environment(environments / name, PACKAGES[name])
-    match name:
-        case "torchft":
-            outputs = _torchft(python, nodes, values, rounds + 1)
-        case _:
-            outputs = [
-                _output(
-                    [str(python), str(PROGRAMS / "hivemind_peers.py"), *map(str, (nodes, values, rounds + 1))]
-                )
-            ]
+    python = _environment(environments / "torchft", PACKAGES)
+    outputs = _torchft(python, nodes, values, rounds + 1)
     return tuple(max(times) for times in zip(*map(json.loads, outputs), strict=True))[1:]
 
 
@@ -70,13 +58,6 @@ def _torchft(python: Path, nodes: int, values: int, rounds: int) -> Sequence[str
     finally:
         for process in (*replicas, lighthouse):
             process.kill()
-
-
-def _output(command: Sequence[str]) -> str:
-    done = subprocess.run(
-        command, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL, text=True, timeout=RUN_S_MAX, check=True
-    )
-    return done.stdout
 
 
 def _environment(folder: Path, packages: Sequence[str]) -> Path:

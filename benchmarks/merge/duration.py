@@ -8,12 +8,12 @@ other's progress from heartbeats, so one may consider the merge due before the p
 is reported too. The first merges, which also open connections, are excluded, as is any that left a node out.
 
     python -m benchmarks.merge.duration [--swarms NODESxMILLIONS ...] [--wire NAME ...] [--merges N]
-        [--rivals FOLDER] [--against NAME ...]
+        [--rivals FOLDER]
 
 ``--wire sign`` merges shards in rotation, as pretraining does. Its figures are sums over a rotation.
 
-With ``--rivals``, torchft and hivemind average the same number of values in turn, from environments in that folder.
-``--against torchft`` leaves out hivemind. CPU time and memory include a node's child processes.
+With ``--rivals``, torchft averages the same number of values in turn, from an environment in that folder.
+CPU time and memory include a node's child processes.
 """
 
 from __future__ import annotations
@@ -24,7 +24,6 @@ import os
 import statistics
 import sys
 import tempfile
-from collections import defaultdict
 from collections.abc import AsyncIterator, Callable, Iterator, Sequence
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
@@ -37,7 +36,7 @@ from msgspec.structs import replace
 
 from benchmarks.harness import Figure
 from benchmarks.merge import process_usage, stub_node, stub_trainer
-from benchmarks.merge.averaging_rivals import PACKAGES, averaging_s
+from benchmarks.merge.averaging_rivals import torchft_s
 from benchmarks.merge.process_usage import MemoryPeaks
 from benchmarks.merge.stub_events import StubEvent, events_in
 from gossamer.cli.testnet.node_process import NodeProcess, free_ports
@@ -260,7 +259,6 @@ def main() -> None:
     parser.add_argument("--wire", nargs="+", default=["nf2", "fp32"])
     parser.add_argument("--merges", type=int, default=7)
     parser.add_argument("--rivals", type=Path, metavar="FOLDER")
-    parser.add_argument("--against", nargs="+", default=[*PACKAGES], choices=PACKAGES, metavar="NAME")
     arguments = parser.parse_args()
     _print_row(*COLUMNS)
     print("|---" * len(COLUMNS) + "|")
@@ -270,33 +268,28 @@ def main() -> None:
         if millions > LARGE_MILLIONS:
             wires = [wire for wire in wires if wire != "fp32"] or wires
             merges = min(merges, LARGE_MERGES)
-        _print_swarm(nodes, millions, wires, merges, arguments.rivals, arguments.against)
+        _print_swarm(nodes, millions, wires, merges, arguments.rivals)
 
 
-def _print_swarm(
-    nodes: int, millions: int, wires: Sequence[str], merges: int, rivals: Path | None, against: Sequence[str]
-) -> None:
-    """Measure and print one swarm. torchft runs after each wire format, and hivemind once at the end."""
+def _print_swarm(nodes: int, millions: int, wires: Sequence[str], merges: int, rivals: Path | None) -> None:
+    """Measure and print one swarm. torchft runs after each wire format."""
     ours: dict[str, MergeCosts] = {}
-    theirs: dict[str, list[float]] = defaultdict(list)
+    theirs: list[float] = []
     for wire in wires:
         result = ours[wire] = trio.run(measure_merges, nodes, millions, wire, merges)
         if rivals is not None:
-            for name in dict.fromkeys(["torchft", *(against if wire == wires[-1] else [])]):
-                theirs[name] += averaging_s(
-                    name, rivals, nodes=nodes, values=result.parameters, rounds=merges
-                )
+            theirs += torchft_s(rivals, nodes=nodes, values=result.parameters, rounds=merges)
 
     def print_timed(name: str, seconds: Sequence[float], *rest: str) -> None:
         median = statistics.median(seconds)
-        times = f"{median / statistics.median(theirs['torchft']):.1f}" if theirs else ""
+        times = f"{median / statistics.median(theirs):.1f}" if theirs else ""
         spread = f"{median:.2f} ({min(seconds):.2f} to {max(seconds):.2f})"
         _print_row(f"{millions} M", str(nodes), name, spread, times, *rest)
 
     for wire, result in ours.items():
         print_timed(f"Gossamer, {wire}", result.seconds, *_costs(result))
-    for name, seconds in theirs.items():
-        print_timed(name, seconds)
+    if theirs:
+        print_timed("torchft", theirs)
 
 
 def _costs(result: MergeCosts) -> list[str]:

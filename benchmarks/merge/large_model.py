@@ -18,7 +18,7 @@ from pathlib import Path
 import trio
 
 from benchmarks.merge import off_host
-from benchmarks.merge.averaging_rivals import averaging_s
+from benchmarks.merge.averaging_rivals import torchft_s
 from benchmarks.merge.duration import LARGE_MERGES, MODELS, MergeCosts, measure_merges
 
 NODES = 2
@@ -36,7 +36,7 @@ def _ns_per_value(costs: MergeCosts) -> float:
 def _measure(millions: int, merges: int, rivals: Path) -> tuple[MergeCosts, float]:
     """Measure and print one size. Return the costs, and their time as a multiple of torchft's."""
     costs = trio.run(measure_merges, NODES, millions, "nf2", merges)
-    theirs = averaging_s("torchft", rivals, nodes=NODES, values=costs.parameters, rounds=merges)
+    theirs = torchft_s(rivals, nodes=NODES, values=costs.parameters, rounds=merges)
     print(
         f"{costs.parameters:,} values: {_spread(costs.seconds)} s, torchft {_spread(theirs)} s;"
         f" per node {costs.cpu_s:.2f} s of CPU time, {costs.memory.private / 1e9:.2f} GB private,"
