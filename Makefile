@@ -131,7 +131,8 @@ experiments: $(READY)  ## run the full experiments and write the tables and plot
 	$(BIN)/python -m benchmarks.sim.experiments
 
 one-byte-tuning: $(READY)  ## one-byte adapters against LoRA, MeZO and merges on slow links; resumable. Options: ARGS=--help
-	for table in alone swarm links; do $(BIN)/python -m benchmarks.one_byte.fine_tuning $$table $(ARGS); done
+	for table in alone forward swarm links; do $(BIN)/python -m benchmarks.one_byte.fine_tuning $$table $(ARGS); done
+	$(BIN)/python -m benchmarks.one_byte.fine_tuning alone --model pythia-70m --data prose $(ARGS)
 
 campaign: $(READY)  ## 200 simulated swarms with random faults, and ten weeks of shifts
 	$(BIN)/python -m benchmarks.endurance.campaign

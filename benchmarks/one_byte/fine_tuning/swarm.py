@@ -1,4 +1,4 @@
-"""Trains production nodes in the simulator, on slow links that are partitioned for a third of the steps."""
+"""Trains production nodes in the simulator, on slow links that are split for a third of the steps."""
 
 from __future__ import annotations
 
@@ -59,7 +59,7 @@ async def _train(spec: RunSpec, learners: Sequence[Any], bytes_per_s: float, ste
         async with starting_together(world, timeout_s=ASSEMBLY_S_MAX, poll_s=1.0):
             nodes = await world.start_all()
         began_s = trio.current_time()
-        await _partition(world, spec.train.steps * step_s / 3)
+        await _split(world, spec.train.steps * step_s / 3)
         with trio.move_on_after(RUN_S_MAX) as waiting:
             for node in (*nodes, *nodes):  # A node that has finished may still receive what a later one made.
                 await node.mode.wait_finished()
@@ -78,7 +78,7 @@ async def _train(spec: RunSpec, learners: Sequence[Any], bytes_per_s: float, ste
     return outcome
 
 
-async def _partition(world: World, third_s: float) -> None:
+async def _split(world: World, third_s: float) -> None:
     peers = [machine.peer for machine in world.machines]
     await trio.sleep(third_s)
     world.network.cut(peers[: len(peers) // 2], peers[len(peers) // 2 :])
