@@ -1,4 +1,4 @@
-"""Compares shards with a full shuffle, on data that is sorted by topic.
+"""Compares excerpts with a full shuffle, on data that is sorted by topic.
 
     python -m benchmarks.data.sorted_topics [--seeds 5] [--cases shuffled local streamed compressed]
 

@@ -18,8 +18,9 @@ def test_the_guide_has_the_current_table():
 
 def test_the_readme_has_the_same_times():
     readme = (ROOT / "README.md").read_text("utf-8")
-    for size in estimate.SIZES[:2]:
-        assert f"| {estimate.duration_text(estimate.SizedRun.of(size).work, RTX_4090)} |" in readme
+    work = estimate.SizedRun.of(estimate.README_SIZE).work
+    assert f"a 360M model | {estimate.duration_text(work, RTX_4090)} |" in readme
+    assert f"| {estimate.duration_text(work, RTX_4090, members=4)} |\n" in readme
     assert f"a billion tokens | {ALONE_S / 86_400:.0f} days |" in readme
 
 
