@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Callable
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from functools import partial
 from pathlib import Path
 from typing import Literal
@@ -20,12 +20,15 @@ from gossamer.common.background import in_thread
 from gossamer.common.errors import GossamerError
 from gossamer.gossip.blobs.manifests import BlobMissing
 from gossamer.gossip.blobs.store import BlobStore
+from gossamer.node.base.base_source import BaseSource
 from gossamer.node.downloads import hub
 from gossamer.node.downloads.fetch import HubSource, SegmentFetch
 from gossamer.node.downloads.files import SegmentFolder
 from gossamer.node.downloads.hub_data import HubName, folder_of
 from gossamer.node.downloads.providers import BaseProviders
 from gossamer.node.downloads.subjects import DATA
+from gossamer.node.home.config import NodeConfig
+from gossamer.node.home.config_file import LoadedConfig
 from gossamer.node.shared_data.from_hub import HubCopy
 from gossamer.node.shared_data.listing import Listing, listing_ref
 from gossamer.node.shared_data.location import (
@@ -67,6 +70,11 @@ class DataSource:
     store: BlobStore
     providers: BaseProviders
     downloading: Callable[[], contextlib.AbstractContextManager[None]] = contextlib.nullcontext
+    config: NodeConfig = field(default_factory=NodeConfig)
+    configured: LoadedConfig | None = None
+    """The settings without the options of the command line, which may be meant for other runs."""
+    base: BaseSource | None = None
+    """Provides the tokenizer of a Hugging Face model."""
     _own: PinnedFiles | None = None
 
     async def listing(self) -> Listing:
