@@ -19,6 +19,7 @@ import msgspec
 
 from gossamer.cli.checks.finding import CheckContext, Finding
 from gossamer.common.errors import GossamerError
+from gossamer.common.private_keys import without_private_keys
 from gossamer.common.system.access import create_private_file
 from gossamer.node.home.config import ConfigError
 from gossamer.node.runs.run_options import load_run_config
@@ -31,9 +32,6 @@ REMOVED = "(removed)"
 _SECRET_SETTING = re.compile(r"secret|token|password|passphrase|credential|(^|_)key($|_)", re.IGNORECASE)
 _SECRET_TEXT = re.compile(
     r"(?i)\b(\w*(?:secret|token|password|passphrase)[\"']?\s*[=:]\s*[\"']?)[^\s&\"',}]+"
-)
-_PRIVATE_KEY = re.compile(
-    r"-----BEGIN [A-Z ]*PRIVATE KEY-----.*?(-----END [A-Z ]*PRIVATE KEY-----|\Z)", re.DOTALL
 )
 
 
@@ -84,7 +82,7 @@ def _write_error(file: Path, error: OSError) -> GossamerError:
 
 
 def without_secrets(text: str) -> str:
-    return _SECRET_TEXT.sub(rf"\g<1>{REMOVED}", _PRIVATE_KEY.sub(REMOVED, text))
+    return _SECRET_TEXT.sub(rf"\g<1>{REMOVED}", without_private_keys(text, REMOVED))
 
 
 def _settings(context: CheckContext) -> object:

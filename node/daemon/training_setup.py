@@ -40,6 +40,7 @@ from gossamer.node.daemon.model_access import (
     UnloadedModel,
 )
 from gossamer.node.daemon.monitoring.activity import ACTIVITY
+from gossamer.node.daemon.own_data import name_sensitive_files
 from gossamer.node.daemon.trainer_process import TrainerProcess
 from gossamer.node.downloads.providers import BaseProviders
 from gossamer.node.estimates.member_needs import Footprint
@@ -115,6 +116,8 @@ async def open_training(
             "forward_only applies only to one-byte mode: this run backpropagates",
             fix="start a run in that mode: gossamer run --model NAME --data PATH --one-byte",
         )
+    if config.train:
+        await in_thread(name_sensitive_files, context.home, config, spec)
     providers = await _holders(context)
     if spec.is_custom:
         await log_costs(context, providers, keeping_footprint(spec.model.parameters))

@@ -15,15 +15,20 @@ from gossamer.common.formatting import pluralize
 log = structlog.get_logger()
 
 NAMES_SHOWN = 3
+NAMES_KEPT = 20
 IGNORED_FIELDS_MAX = NOTES_MAX = 32
 NAME_CHARACTERS_MAX = 80
 PROGRESS_S = 5.0
+LINKED_FROM_OUTSIDE = "read through links that leave the folder"
 
 
 class SkipReason(Enum):
     """The reason for skipping a file or example, in singular and plural form."""
 
     NO_TEXT = "non-text file", "non-text files"
+    PRIVATE_KEY = "file with a private key", "files with private keys"
+    CREDENTIALS = "file of credentials", "files of credentials"
+    IGNORED = "path that git ignores", "paths that git ignores"
     NO_EXAMPLES = "file without examples", "files without examples"
     EMPTY = "empty file", "empty files"
     CODE_PAGE = (
@@ -186,6 +191,14 @@ class ReadReport:
             for why, names in self._skipped.items()
         )
 
+    def sensitive_files(self) -> Iterator[str]:
+        """Name the secrets that were left out, and the links that were followed, more fully than the summary."""
+        for why in (SkipReason.PRIVATE_KEY, SkipReason.CREDENTIALS, SkipReason.IGNORED):
+            if names := self._skipped.get(why):
+                yield f"left out {names.count:,} {why.value[names.count > 1]}: {names.listed(NAMES_KEPT)}"
+        if names := self._notes.get(LINKED_FROM_OUTSIDE):
+            yield f"{LINKED_FROM_OUTSIDE}: {names.listed(NAMES_KEPT)}"
+
     def summary(self, sizes: str) -> str:
         """Return the one-line summary. ``sizes`` describes the amounts of training and held-out data."""
         documents = f", {pluralize(self.documents, 'document')}" if self.documents != self.files else ""
@@ -238,13 +251,16 @@ class _Names(msgspec.Struct):
 
     def add(self, name: str, count: int = 1) -> None:
         self.count += count
-        if name and len(self.first) < NAMES_SHOWN:
+        if name and len(self.first) < NAMES_KEPT:
             self.first.append(printable_name(name))
 
     def extend(self, other: _Names) -> None:
         self.count += other.count
-        self.first = [*self.first, *other.first][:NAMES_SHOWN]
+        self.first = [*self.first, *other.first][:NAMES_KEPT]
+
+    def listed(self, limit: int) -> str:
+        more = self.count - len(shown) if (shown := self.first[:limit]) else 0
+        return ", ".join(shown) + (f" and {more:,} more" if more else "")
 
     def __str__(self) -> str:
-        more = self.count - len(self.first) if self.first else 0
-        return ", ".join(self.first) + (f" and {more:,} more" if more else "")
+        return self.listed(NAMES_SHOWN)

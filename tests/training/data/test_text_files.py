@@ -12,6 +12,7 @@ import pyarrow
 import pytest
 
 import gossamer.training.data.files.encodings
+import gossamer.training.data.files.folder_walk
 import gossamer.training.data.files.text_files
 from gossamer.training.data.documents import DataError, Text
 from gossamer.training.data.files.text_files import TextFiles, find_files
@@ -211,6 +212,6 @@ def test_no_text_error_lists_the_skipped_files(tmp_path: Path) -> None:
 
 
 def test_too_many_files_are_refused(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(gossamer.training.data.files.text_files, "FILES_MAX", 5)
+    monkeypatch.setattr(gossamer.training.data.files.folder_walk, "FILES_MAX", 5)
     with pytest.raises(DataError, match="more than 5 files"):
         read(write_stories(tmp_path / "texts", 6))

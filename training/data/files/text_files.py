@@ -3,9 +3,7 @@
 from __future__ import annotations
 
 import copy
-import os
 import re
-import stat
 from abc import ABC, abstractmethod
 from collections.abc import Iterator
 from dataclasses import dataclass
@@ -22,27 +20,13 @@ from gossamer.training.data.files.encodings import (
     open_text,
     sniff_file,
 )
+from gossamer.training.data.files.folder_walk import walk
 from gossamer.training.data.files.separators import separated
 from gossamer.training.data.read_report import ReadReport, SkipReason, printable_name
 from gossamer.training.data.reading_rules import CURRENT_RULES, ReadingRules
 
-FILES_MAX = 1_000_000
 SECTION_CHARACTERS = 1 << 20
 """Longer files are read as several documents."""
-NODE_FILES = {"identity.key", "testnet.json"}
-"""A directory with one of these files is the home of a node or a testnet."""
-IN_HOME = NODE_FILES | {
-    "config.toml",
-    "data-notes",
-    "day_traffic.json",
-    "earlier_traffic.json",
-    "hub_receipts",
-    "logs",
-    "node.lock",
-    "runs",
-    "tokens",
-}
-"""What a node creates in its home. Other files there may be the user's data, as in a container with one volume."""
 
 _COMPRESSION_SUFFIX = re.compile(r"\.(gz|zstd?|xz|bz2)$", re.IGNORECASE)
 TOKEN_SUFFIXES = (".bin", ".npy", ".ds")
@@ -86,33 +70,11 @@ def uncompressed_name(name: str) -> str:
 
 
 def find_files(root: Path, exclude: Path | None, report: ReadReport) -> list[DataFile]:
-    """Return the file ``root``, or all non-hidden files below it. Raises DataError if ``root`` is unreadable.
-
-    Symlinks are followed, and each directory is visited once. The node's own files in its home ``exclude``,
-    and other nodes' homes, are skipped.
-    """
-    home = _real(exclude) if exclude else None
-    files: list[DataFile] = []
+    """Return the file ``root``, or the data files below it. ``exclude`` is the node's home. Raises DataError."""
     try:
-        if _belongs_to_node(root, home) or (root.is_dir() and not NODE_FILES.isdisjoint(os.listdir(root))):
-            raise DataError(
-                f"{printable_name(root)} is a node's own home, or inside it",
-                why="it holds keys and checkpoints, which are not training data",
-                fix="keep your data in a separate folder, and pass that",
-            )
-        if not root.is_dir():
-            return [_data_file(root, root.name, root.stat())]
-        for file in _walk(root, home, report):
-            files.append(file)
-            if len(files) > FILES_MAX:
-                raise DataError(
-                    f"there are more than {FILES_MAX:,} files in {printable_name(root)}",
-                    why="every file is scanned before training starts",
-                    fix="pass a folder with fewer files, or put many texts in one .jsonl file",
-                )
+        return [DataFile(*file) for file in walk(root, exclude, report)]
     except OSError as error:
         raise unreadable(root, error) from error
-    return files
 
 
 def unreadable(path: Path, error: Exception) -> DataError:
@@ -124,60 +86,6 @@ def unreadable(path: Path, error: Exception) -> DataError:
         if isinstance(error, OSError) and error.errno
         else "the file is damaged: remove it or write it again",
     )
-
-
-def _walk(root: Path, home: Path | None, report: ReadReport) -> Iterator[DataFile]:
-    """Walk the directory tree. Raises OSError only if ``root`` itself is unreadable."""
-    folders, visited = [root], set[tuple[int, int]]()
-    while folders:
-        folder = folders.pop()
-        inner = []
-        try:
-            status = folder.stat()
-            inode = status.st_dev, status.st_ino
-            entries = [] if inode in visited or _belongs_to_node(folder, home) else _entries(folder)
-            visited.add(inode)
-        except OSError:
-            if folder == root:
-                raise
-            report.skip(SkipReason.UNREADABLE, folder.relative_to(root).as_posix())
-            continue
-        for entry in entries:
-            path = folder / entry.name
-            try:
-                if entry.is_dir():
-                    inner.append(path)
-                elif not (entry.is_symlink() and _belongs_to_node(path, home)):
-                    yield _data_file(path, path.relative_to(root).as_posix(), entry.stat())
-            except OSError:
-                report.skip(SkipReason.UNREADABLE, path.relative_to(root).as_posix())
-        folders += reversed(inner)
-
-
-def _entries(folder: Path) -> list[os.DirEntry[str]]:
-    """Return the non-hidden entries of ``folder``, or none if it is a node's home."""
-    with os.scandir(folder) as scanned:
-        entries = sorted(scanned, key=lambda entry: entry.name)
-    if not NODE_FILES.isdisjoint(entry.name for entry in entries):
-        return []
-    return [entry for entry in entries if not entry.name.startswith(".")]
-
-
-def _belongs_to_node(path: Path, home: Path | None) -> bool:
-    if home is None or not (real := _real(path)).is_relative_to(home):
-        return False
-    inside = real.relative_to(home).parts
-    return not inside or inside[0] in IN_HOME
-
-
-def _real(path: Path) -> Path:
-    """Resolve symlinks. Unlike ``Path.resolve``, this tolerates loops."""
-    return Path(os.path.realpath(path))
-
-
-def _data_file(path: Path, name: str, status: os.stat_result) -> DataFile:
-    size = status.st_size if stat.S_ISREG(status.st_mode) else -1
-    return DataFile(path, name, size, status.st_mtime_ns)
 
 
 @dataclass(frozen=True, slots=True)

@@ -1,0 +1,200 @@
+"""Lists the files of a data folder, without secrets, hidden files, what git ignores and a node's own files."""
+
+from __future__ import annotations
+
+import os
+import stat
+from collections.abc import Iterator
+from pathlib import Path
+from typing import NamedTuple
+
+from gossamer.training.data.documents import DataError
+from gossamer.training.data.files.git_ignore import IGNORE_FILE, IgnoreRules
+from gossamer.training.data.files.secrets import secret_in
+from gossamer.training.data.read_report import LINKED_FROM_OUTSIDE, ReadReport, SkipReason, printable_name
+
+FILES_MAX = 1_000_000
+NODE_FILES = {"identity.key", "testnet.json"}
+"""A directory with one of these files is the home of a node or a testnet."""
+IN_HOME = NODE_FILES | {
+    "config.toml",
+    "data-notes",
+    "day_traffic.json",
+    "earlier_traffic.json",
+    "hub_receipts",
+    "logs",
+    "node.lock",
+    "privacy",
+    "runs",
+    "tokens",
+}
+"""What a node creates in its home. Other files there may be the user's data, as in a container with one volume."""
+_ANY_NAME = "\0"
+"""Only a rule that ignores everything matches this."""
+
+
+class FoundFile(NamedTuple):
+    path: Path
+    name: str
+    size: int
+    """-1 for a pipe or a device."""
+    changed_ns: int
+
+
+def walk(root: Path, home: Path | None, report: ReadReport) -> list[FoundFile]:
+    """Return the file ``root``, or the files below it. Raises DataError, or OSError if ``root`` is unreadable."""
+    home = _real(home) if home else None
+    if _belongs_to_node(root, home) or _is_home(root):
+        raise DataError(
+            f"{printable_name(root)} is a node's own home, or inside it",
+            why="it holds keys and checkpoints, which are not training data",
+            fix="keep your data in a separate folder, and pass that",
+        )
+    if not root.is_dir():
+        return [_named_file(root)]
+    rules = IgnoreRules.above(_real(root), _is_home)
+    found = _Walk(root, home, None if _is_snapshot(root) else rules)
+    for fewer in (IgnoreRules(), None):  # The user named this folder, so git cannot rule out all of it.
+        if found.is_ignored_as_a_whole:
+            found = _Walk(root, home, fewer)
+    report.add(found.report.counts())
+    return found.files
+
+
+def _named_file(path: Path) -> FoundFile:
+    file = _found(path, path.name, path.stat())
+    if secret := secret_in(str(path), file.size, (path.name, _real(path).name)):
+        raise DataError(
+            f"{printable_name(path)} is a {secret.value[0]}",
+            why="a model can repeat what it has learned, so secrets are never training data",
+            fix="pass other data, or a copy without the secret and under another name",
+        )
+    return file
+
+
+class _Walk:
+    """Follows links, and visits each folder once. Without ``rules``, git has no say."""
+
+    def __init__(self, root: Path, home: Path | None, rules: IgnoreRules | None) -> None:
+        self.files: list[FoundFile] = []
+        self.report = ReadReport()
+        self._root, self._home, self._rules = _real(root), home, rules
+        self._names_links = not _is_snapshot(root)
+        self._has_ignored = False
+        self._visited: set[tuple[int, int]] = set()
+        folders = list(self._visit(root, "", rules))[::-1]
+        while folders:
+            folder, prefix, rules = folders.pop()
+            try:
+                folders += list(self._visit(folder, prefix, rules))[::-1]
+            except OSError:
+                self.report.skip(SkipReason.UNREADABLE, prefix.removesuffix("/"))
+
+    @property
+    def is_ignored_as_a_whole(self) -> bool:
+        """A folder whose content is ignored often keeps a readme, so that git has something to track."""
+        if not self._has_ignored or self._rules is None:
+            return False
+        only_readme = all(file.name.lower().startswith("readme") for file in self.files)
+        return not self.files or (only_readme and self._rules.ignores(_ANY_NAME, is_folder=False))
+
+    def _visit(
+        self, folder: Path, prefix: str, rules: IgnoreRules | None
+    ) -> Iterator[tuple[Path, str, IgnoreRules | None]]:
+        """Collect the files of ``folder``, and yield its folders. Raises OSError."""
+        entries = self._entries(folder)
+        if rules and prefix and any(entry.name in (IGNORE_FILE, ".git") for entry in entries):
+            rules = rules.reading(folder)
+        for entry in entries:
+            if entry.name.startswith("."):
+                continue
+            name = prefix + entry.name
+            try:
+                if not self._admits(entry, name, rules):
+                    continue
+                if entry.is_dir():
+                    yield folder / entry.name, f"{name}/", rules and rules.inside(entry.name)
+                else:
+                    self._add(_found(folder / entry.name, name, entry.stat()))
+            except OSError:
+                self.report.skip(SkipReason.UNREADABLE, name)
+
+    def _entries(self, folder: Path) -> list[os.DirEntry[str]]:
+        status = folder.stat()
+        if (inode := (status.st_dev, status.st_ino)) in self._visited or _belongs_to_node(folder, self._home):
+            return []
+        self._visited.add(inode)
+        with os.scandir(folder) as scanned:
+            entries = sorted(scanned, key=lambda entry: entry.name)
+        return entries if NODE_FILES.isdisjoint(entry.name for entry in entries) else []
+
+    def _admits(self, entry: os.DirEntry[str], name: str, rules: IgnoreRules | None) -> bool:
+        """Report why not. Raises OSError."""
+        is_folder = entry.is_dir()
+        shown = f"{name}/" if is_folder else name
+        # Windows links folders with junctions, which are no symbolic links.
+        is_link = entry.is_symlink() or (
+            is_folder and getattr(entry.stat(follow_symlinks=False), "st_reparse_tag", 0)
+        )
+        target = _real(Path(entry.path)) if is_link else None
+        if target and _belongs_to_node(target, self._home):
+            return False
+        if (rules and rules.ignores(entry.name, is_folder=is_folder)) or (target and self._ignores(target)):
+            self.report.skip(SkipReason.IGNORED, shown)
+            self._has_ignored = True
+            return False
+        names = (entry.name, target.name) if target else (entry.name,)
+        if not is_folder and (secret := secret_in(entry.path, _size(entry.stat()), names)):
+            self.report.skip(secret, name)
+            return False
+        if target and self._names_links and not target.is_relative_to(self._root):
+            self.report.note(LINKED_FROM_OUTSIDE, shown)
+        return True
+
+    def _ignores(self, target: Path) -> bool:
+        """Return whether a link leads to something in this folder that git ignores."""
+        if self._rules is None or self._root not in target.parents:
+            return False
+        rules = self._rules.down(self._root, target.parent.relative_to(self._root).parts)
+        return rules is None or rules.ignores(target.name, is_folder=target.is_dir())
+
+    def _add(self, file: FoundFile) -> None:
+        self.files.append(file)
+        if len(self.files) > FILES_MAX:
+            raise DataError(
+                f"there are more than {FILES_MAX:,} files in {printable_name(self._root)}",
+                why="every file is scanned before training starts",
+                fix="pass a folder with fewer files, or put many texts in one .jsonl file",
+            )
+
+
+def _found(path: Path, name: str, status: os.stat_result) -> FoundFile:
+    return FoundFile(path, name, _size(status), status.st_mtime_ns)
+
+
+def _size(status: os.stat_result) -> int:
+    return status.st_size if stat.S_ISREG(status.st_mode) else -1
+
+
+def _is_home(folder: Path) -> bool:
+    return any(os.path.lexists(folder / name) for name in NODE_FILES)
+
+
+def _is_snapshot(folder: Path) -> bool:
+    """Return whether ``folder`` is in the Hub's cache, where every file is a link to a published one."""
+    return any(
+        each.name == "snapshots" and each.parent.name.startswith(("datasets--", "models--"))
+        for each in _real(folder).parents
+    )
+
+
+def _belongs_to_node(path: Path, home: Path | None) -> bool:
+    if home is None or not (real := _real(path)).is_relative_to(home):
+        return False
+    inside = real.relative_to(home).parts
+    return not inside or inside[0] in IN_HOME
+
+
+def _real(path: Path) -> Path:
+    """Resolve symlinks. Unlike ``Path.resolve``, this tolerates loops."""
+    return Path(os.path.realpath(path))
