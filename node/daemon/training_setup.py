@@ -318,6 +318,9 @@ async def _find_shared_data(context: DaemonContext, base: BaseSource) -> list[Ca
             store=base.store,
             providers=base.providers,
             downloading=base.downloading,
+            config=context.config,
+            configured=context.start.configured,
+            base=base,
         )
         downloads.append(partial(source.download, await source.listing()))
         ACTIVITY.set("loading the model")

@@ -66,7 +66,7 @@ def with_source_rules(location: DataLocation, spec: RunSpec, shared: SharedDataS
 def _with_shared_rules(location: DataLocation, shared: SharedDataSpec) -> DataLocation:
     """All members must get the same sequences from the files, so their own settings do not apply."""
     try:
-        columns = Columns.parse(shared.columns)
+        columns = Columns.parse(shared.columns) or location.columns
     except ValueError as error:
         raise DataError(
             "data.shared.columns in the run spec is invalid",
