@@ -1,7 +1,8 @@
 """The home: the paths of a node's files, the lock that allows one daemon per home, and disk error messages.
 
 A home is a single folder if the user names one. Otherwise it consists of the platform's configuration, data
-and state folders. All folders are private. The system releases the lock however the process dies.
+and state folders. All folders are private, even if they existed before.
+The system releases the lock however the process dies.
 """
 
 from __future__ import annotations
@@ -20,7 +21,12 @@ import platformdirs
 
 from gossamer.common.errors import DiskFull, GossamerError, leaves
 from gossamer.common.system import files, locks, shell
-from gossamer.common.system.access import create_private_folder, permission_fix
+from gossamer.common.system.access import (
+    create_private_folder,
+    other_readers,
+    permission_fix,
+    restrict_folder,
+)
 
 SOCKET_PATH_BYTES_MAX = 100
 """Unix socket paths are limited to 104 bytes on macOS and 108 on Linux, including the terminating zero."""
@@ -160,12 +166,15 @@ class Home:
         return run
 
     def create(self) -> None:
+        """Create the folders, or make them private. Files keep their modes, because some are links to the user's."""
+        with_records = (self.data_folder / "tokens", self.data_folder / "data-notes")
         folders = (
             self.config_folder,
             self.data_folder,
             self.state_folder,
             self.runs_folder,
             self.logs_folder,
+            *with_records,  # The home itself may be a volume that belongs to someone else.
             self.control_socket.parent,
         )
         for folder in folders:
@@ -177,6 +186,11 @@ class Home:
                     why="the node stores its key, weights and checkpoints there",
                     fix="choose another folder: --home PATH, or GOSSAMER_HOME",
                 ) from error
+            with contextlib.suppress(
+                OSError
+            ):  # Some drives have no permissions. Loading the key reports that.
+                if folder != folder.parent and other_readers(folder):
+                    restrict_folder(folder, with_content=folder in with_records)
         short = self.control_socket.parent
         if sys.platform != "win32" and short.parent == SHORT_FOLDER and short.stat().st_uid != os.getuid():
             raise GossamerError(

@@ -22,6 +22,7 @@ def is_root() -> bool:
 
 if sys.platform == "win32":
     import msvcrt
+    from typing import Any
 
     import pywintypes
     import win32api
@@ -41,7 +42,7 @@ if sys.platform == "win32":
         user, _ = win32security.GetTokenInformation(token, win32security.TokenUser)
         return str(win32security.ConvertSidToStringSid(user))
 
-    def _private_attributes(inheritance: str) -> object:
+    def _private_attributes(inheritance: str) -> Any:
         """Grant all access to this user, the system and the administrators, and inherit nothing."""
         entries = "".join(f"(A;{inheritance};FA;;;{sid})" for sid in (_own_sid(), "SY", "BA"))
         attributes = pywintypes.SECURITY_ATTRIBUTES()
@@ -74,6 +75,19 @@ if sys.platform == "win32":
         except FileExistsError:
             if not path.is_dir():
                 raise
+
+    def restrict_folder(path: Path, *, with_content: bool = False) -> None:
+        """Windows checks only a file's own list, which changes ``with_content``, or when the file is created."""
+        descriptor = _private_attributes("OICI").SECURITY_DESCRIPTOR
+        wanted = win32security.DACL_SECURITY_INFORMATION | win32security.PROTECTED_DACL_SECURITY_INFORMATION
+        with as_os_error(path):
+            if with_content:
+                entries = descriptor.GetSecurityDescriptorDacl()
+                win32security.SetNamedSecurityInfo(
+                    str(path), win32security.SE_FILE_OBJECT, wanted, None, None, entries, None
+                )
+            else:
+                win32security.SetFileSecurity(str(path), wanted, descriptor)
 
     def other_readers(path: Path) -> str:
         wanted = win32security.DACL_SECURITY_INFORMATION | win32security.OWNER_SECURITY_INFORMATION
@@ -117,6 +131,12 @@ else:
     def create_private_folder(path: Path) -> None:
         """Create ``path`` and its parents. An existing folder keeps its permissions."""
         path.mkdir(mode=0o700, parents=True, exist_ok=True)
+
+    def restrict_folder(path: Path, *, with_content: bool = False) -> None:
+        """Keep other users out of a folder, and so out of all that it holds, unless it is meant for them like /tmp."""
+        status = path.stat()
+        if status.st_uid == os.getuid() and not status.st_mode & stat.S_ISVTX:
+            path.chmod(stat.S_IMODE(status.st_mode) & ~0o077)
 
     def other_readers(path: Path) -> str:
         """Describe what lets other users read ``path``, or return "" if they cannot."""

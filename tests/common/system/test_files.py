@@ -126,6 +126,13 @@ def test_the_startup_marker_is_replaced_and_removed(tmp_path: Path) -> None:
     assert read_startup_marker(home) is None
 
 
+def test_an_existing_folder_can_be_restricted(tmp_path: Path) -> None:
+    for with_content in (False, True):
+        (folder := tmp_path / str(with_content)).mkdir()
+        access.restrict_folder(folder, with_content=with_content)
+        assert access.other_readers(folder) == ""
+
+
 def test_private_files_have_no_other_readers(tmp_path: Path) -> None:
     access.create_private_folder(tmp_path / "parent" / "home")
     create_private(key := tmp_path / "parent" / "home" / "key", b"secret")

@@ -52,6 +52,25 @@ def test_folders_are_private(tmp_path: Path) -> None:
         assert stat.S_IMODE(folder.stat().st_mode) == 0o700
 
 
+@pytest.mark.parametrize(("before", "after"), [(0o755, 0o700), (0o1777, 0o1777)], ids=["own", "like tmp"])
+def test_existing_folders_become_private_and_linked_files_keep_their_modes(
+    tmp_path: Path, before: int, after: int
+) -> None:
+    home = Home.at(tmp_path / "home")
+    for folder in (home.runs_folder, home.data_folder / "tokens"):
+        folder.mkdir(parents=True)
+        folder.chmod(0o755)
+    home.data_folder.chmod(before)
+    (own := tmp_path / "own.txt").touch()
+    own.chmod(0o644)
+    os.link(own, home.runs_folder / "linked.txt")
+    with home.lock():
+        modes = {each.name: stat.S_IMODE(each.stat().st_mode) for each in home.data_folder.iterdir()}
+    assert modes == {"runs": 0o700, "logs": 0o700, "tokens": 0o700, "data-notes": 0o700, "node.lock": 0o600}
+    assert stat.S_IMODE(home.data_folder.stat().st_mode) == after
+    assert stat.S_IMODE(own.stat().st_mode) == 0o644
+
+
 def test_a_long_path_gets_a_short_socket_of_its_own(tmp_path: Path) -> None:
     deep = Home.at(tmp_path / ("d" * 90)), Home.at(tmp_path / ("e" * 90))
     sockets = [home.control_socket for home in deep]
