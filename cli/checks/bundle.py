@@ -1,7 +1,8 @@
 """Write a diagnostics zip file for bug reports, which the user can review before sending.
 
 The bundle never contains keys, secrets or training data. Settings that cannot be parsed are left out, because
-the secrets in them could not be identified.
+the secrets in them could not be identified. A home that has used differential privacy contributes neither its status
+nor its logs, because they have losses and counts without noise.
 """
 
 from __future__ import annotations
@@ -58,6 +59,8 @@ def write_bundle(
         add("findings.json", "the results of the checks", findings)
         add("versions.json", "the system, Python and the installed packages", _versions())
         add("settings.json", "the effective settings and their origins, secrets removed", _settings(context))
+        if context.home.privacy_folder.exists():
+            return contents
         if status is not None:
             add("status.json", "the status of the running node and its peers", status)
         for log in _log_files(context):

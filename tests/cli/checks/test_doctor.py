@@ -505,6 +505,17 @@ async def test_installation_path_is_reported(healthy: Home) -> None:
 # --- the bundle -------------------------------------------------------------------------------------------------------
 
 
+def test_bundle_has_no_log_of_a_home_with_private_records(
+    gossamer: Gossamer, healthy: Home, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(registry, "CHECKS", {"key": registry.CHECKS["key"]})
+    healthy.privacy_folder.mkdir()
+    (healthy.logs_folder / "node.log").write_text("run finished loss=2.17\n")
+    gossamer("doctor", "--bundle", str(tmp_path / "report.zip"))
+    with zipfile.ZipFile(tmp_path / "report.zip") as archive:
+        assert set(archive.namelist()) == {"findings.json", "versions.json", "settings.json"}
+
+
 def test_bundle_has_listed_files_and_no_key(
     gossamer: Gossamer, healthy: Home, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
