@@ -39,6 +39,7 @@ from gossamer.cli.commands import (
     top,
     train,
 )
+from gossamer.cli.commands.unprotect import unprotect
 from gossamer.cli.common import CommandContext, command, store_global_options
 from gossamer.cli.exit_codes import ExitCode, exit_code_of
 from gossamer.cli.service.commands import service_app
@@ -145,6 +146,7 @@ for panel, entries in _PANELS.items():
         else:
             command(app, name, rich_help_panel=panel)(entry)
 command(data.data_app)(sample_data.sample)
+command(data.data_app)(unprotect)
 command(sim_app, "compare")(compare)
 command(control.merge_app, "rollback")(moderation.rollback)
 

@@ -114,10 +114,17 @@ def show(
 def _new_run(model: str, data: Path, config: NodeConfig) -> tuple[RunSpec, Pretrained]:
     """Return the spec that ``run --model`` would plan, apart from its length, and the model."""
     from gossamer.node.planning.fine_tune import draft_fine_tune, inspect_requested_model
+    from gossamer.node.planning.private_run import draft_private_run, not_records
 
-    summary = inspect_location(locate_data(data, config), data)
-    request = RunRequest(name="new", model=model, lora=True)
-    tune = draft_fine_tune(request, inspect_requested_model(request, config), summary, config)
+    location = locate_data(data, config, may_shard=not config.epsilon)
+    summary = inspect_location(location, data)
+    request = RunRequest(name="new", model=model, lora=True, epsilon=config.epsilon)
+    if not config.epsilon:
+        tune = draft_fine_tune(request, inspect_requested_model(request, config), summary, config)
+    elif summary.source == "jsonl":
+        tune = draft_private_run(request, inspect_requested_model(request, config), location, config)
+    else:
+        raise not_records()
     return tune.spec, tune.model.pretrained
 
 
@@ -160,7 +167,15 @@ def _show(
         )
         if encoder is not None:
             stack.callback(encoder.close)
-        examples = preview.examples(source, location, encoder, context=context, first=first, count=count)
+        examples = preview.examples(
+            source,
+            location,
+            encoder,
+            context=context,
+            first=first,
+            count=count,
+            is_private=bool(spec.privacy),
+        )
         if not common.json and count:  # Counting takes minutes for large data, so print these first.
             out.print(
                 f"{LEGEND}\n" if examples else f"There is no record {first:,}.\n",
@@ -171,6 +186,8 @@ def _show(
                 out.print(line, soft_wrap=True)
         if encoder is None:
             counts = preview.count_bytes(source, location)
+        elif spec.privacy:
+            counts = preview.count_private_tokens(spec, location, encoder, context=context)
         else:
             counts = preview.count_tokens(source, location, encoder, context=context)
     if common.json:

@@ -65,11 +65,6 @@ def spec_file_for(common: CommandContext, request: RunRequest, config: NodeConfi
         common.hint(
             "friends   this run may end before a friend can join; to wait for one, stop and add --wait-for 2"
         )
-    if not request.epsilon and (private := saved_specs.private_run_on(home, request)):
-        common.warn(
-            f"warning   {private} protects this data with differential privacy, and the new run does not\n"
-            "          to protect it, stop before you invite anyone, and add --epsilon"
-        )
     if similar:
         common.warn(
             f"new run   the options differ from those of {similar}, so this run starts at step 0\n"

@@ -13,7 +13,7 @@ import structlog
 import torch
 import trio
 
-from gossamer.common.background import open_service_nursery
+from gossamer.common.background import in_thread, open_service_nursery
 from gossamer.common.buffers import use_scratch_folder
 from gossamer.gossip.presence.start_gate import StartGate
 from gossamer.node.compute import ThreadCompute
@@ -21,6 +21,7 @@ from gossamer.node.costs import Costs
 from gossamer.node.daemon.context import AGENT, DaemonContext, wall_time_s
 from gossamer.node.daemon.control.socket import GetStatus
 from gossamer.node.daemon.handlers import NodeHandlers
+from gossamer.node.daemon.join_costs import is_first_join
 from gossamer.node.daemon.lifecycle import run_daemon, serve_daemon, start_daemon
 from gossamer.node.daemon.lobby import Lobby, LobbyOptions, load_gate_state
 from gossamer.node.daemon.monitoring.activity import ACTIVITY
@@ -30,6 +31,7 @@ from gossamer.node.daemon.monitoring.recorder import HistoryRecorder
 from gossamer.node.daemon.monitoring.terminal import TERMINAL
 from gossamer.node.daemon.node_start import NodeStart, StartedBy
 from gossamer.node.daemon.overview import OverviewServer
+from gossamer.node.daemon.own_data import OwnData
 from gossamer.node.daemon.process.keep_awake import keep_awake, system_lock
 from gossamer.node.daemon.process.machine_watch import MachineWatch
 from gossamer.node.daemon.program_gateway import ProgramGateway
@@ -112,6 +114,8 @@ async def serve_node(context: DaemonContext, trainer: TrainerProcess | None = No
     context.settings.check = partial(_check_started_by, context.start.started_by, spec=context.spec)
     ACTIVITY.follows_log = True
     ACTIVITY.set("loading the model" if context.config.train else "starting")
+    own_data = OwnData(context.home, context.config, context.spec)
+    await in_thread(partial(own_data.check_at_start, is_first_join=is_first_join(context)))
     lobby = await _open_lobby(context)
     machine = MachineWatch(context.spec, lambda: context.config, context.home.adapt_commands)
     async with open_service_nursery() as services:

@@ -2,35 +2,105 @@
 
 from __future__ import annotations
 
-from contextlib import suppress
+from dataclasses import dataclass
 from pathlib import Path
 
 import structlog
 
+from gossamer.common.errors import GossamerError
+from gossamer.common.system import shell
+from gossamer.node.downloads.hub_data import HubName, folder_of
 from gossamer.node.home.config import NodeConfig
 from gossamer.node.home.folder import Home
+from gossamer.node.runs.run_options import OPTIONS_FILE
+from gossamer.node.shared_data.location import folder_name
 from gossamer.node.shared_data.origins import origin_of
 from gossamer.training.data.documents import DataError
-from gossamer.training.data.files.text_files import find_files
+from gossamer.training.data.files.text_files import DataFile, find_files
+from gossamer.training.data.parsing.columns import Columns
 from gossamer.training.data.read_report import ReadReport, printable_name
-from gossamer.training.spec.run_spec import RunSpec
+from gossamer.training.privacy.ledger import Ledger
+from gossamer.training.privacy.protection import first_protected
+from gossamer.training.spec.run_spec import RunSpec, run_id
 from gossamer.training.spec.sections import JsonlDataSpec, TextDataSpec
+
+JOINED_FILE = "joined"
+"""Marks the folder of a run whose shared data is someone else's."""
 
 log = structlog.get_logger()
 
 
-def name_sensitive_files(home: Home, config: NodeConfig, spec: RunSpec) -> None:
-    """The trainer's summary may come from its cache, or describe a shared copy, so it cannot be relied on for this."""
-    for path in _own_paths(home, config, spec):
-        report = ReadReport()
-        with suppress(DataError):  # Whatever reads the data says what is wrong.
-            find_files(path, home.data_folder, report)
-        if remarks := "; ".join(report.sensitive_files()):
-            log.warning(f"in {printable_name(path)}, {remarks}")
+class ProtectedRecords(GossamerError):
+    """A run without differential privacy would use records that this home has protected with it."""
 
 
-def _own_paths(home: Home, config: NodeConfig, spec: RunSpec) -> list[Path]:
-    if not isinstance(spec.data, TextDataSpec | JsonlDataSpec):
-        return []
-    paths = [config.data_path, *(origin_of(home, shared) for shared, _ in spec.shared_sources[1:])]
-    return [path for path in paths if path]
+@dataclass(frozen=True, slots=True)
+class OwnData:
+    home: Home
+    config: NodeConfig
+    spec: RunSpec
+
+    def check_at_start(self, *, is_first_join: bool) -> None:
+        """Raises GossamerError."""
+        if is_first_join and self.spec.shared_data:
+            with self.home.translate_errors():
+                (self._run_folder / JOINED_FILE).touch()
+        if not (self.spec.shared_data and (self._run_folder / OPTIONS_FILE).exists()):  # The copy is fixed.
+            self._name_sensitive_files()
+        self.refuse_protected_records()
+
+    def refuse_protected_records(self) -> None:
+        """Raise ProtectedRecords if the run would reveal any, or LedgerError."""
+        if self.spec.privacy or not self.home.privacy_folder.exists():
+            return
+        ledger, columns = Ledger(self.home.privacy_folder), Columns.parse(self.config.columns)
+        for path in self._paths(with_copies=True):
+            if file := first_protected(ledger, self._files(path, ReadReport()), columns):
+                raise self._refusal(path, file, columns)
+
+    def _name_sensitive_files(self) -> None:
+        """The trainer's summary may come from its cache, or describe a shared copy."""
+        for path in self._paths(with_copies=False):
+            self._files(path, report := ReadReport())
+            if remarks := "; ".join(report.sensitive_files()):
+                log.warning(f"in {printable_name(path)}, {remarks}")
+
+    def _paths(self, *, with_copies: bool) -> list[Path]:
+        """A founder's data is not examined: a refusal would reveal that this member has one of its records."""
+        spec, own = self.spec, self.config.data_path
+        if (
+            not isinstance(spec.data, TextDataSpec | JsonlDataSpec)
+            or (self._run_folder / JOINED_FILE).exists()
+        ):
+            return []
+        if not spec.shared_data:
+            return [own] if own and self.config.train else []
+        sources = [shared for shared, _ in spec.shared_sources]
+        copies = [self._run_folder / folder_name(shared) for shared in sources if with_copies]
+        return [*filter(None, [own, *(origin_of(self.home, shared) for shared in sources[1:])]), *copies]
+
+    def _files(self, path: Path, report: ReadReport) -> list[DataFile]:
+        is_copy = path.is_relative_to(self._run_folder)
+        try:
+            folder = folder_of(name) if (name := HubName.of(path)) else path
+            return find_files(folder, None if is_copy else self.home.data_folder, report)
+        except (DataError, ImportError):  # Whatever reads the data says what is wrong.
+            return []
+
+    def _refusal(self, path: Path, file: DataFile, columns: Columns) -> ProtectedRecords:
+        options = f"--data {shell.quote(str(path))}" + (
+            f" --columns {shell.quote(str(columns))}" if columns else ""
+        )
+        return ProtectedRecords(
+            f"{printable_name(file.path)} has records that you have protected with differential privacy,"
+            f" but the run {self.spec.name} would use them without it",
+            why="its members would get these records, or learn from them without noise",
+            fix=[
+                "use other data, or start or join a run with --epsilon",
+                f"or give the protection up for good, and start again: gossamer data unprotect {options}",
+            ],
+        )
+
+    @property
+    def _run_folder(self) -> Path:
+        return self.home.run_folder(run_id(self.spec))

@@ -40,7 +40,7 @@ from gossamer.node.daemon.model_access import (
     UnloadedModel,
 )
 from gossamer.node.daemon.monitoring.activity import ACTIVITY
-from gossamer.node.daemon.own_data import name_sensitive_files
+from gossamer.node.daemon.own_data import OwnData
 from gossamer.node.daemon.trainer_process import TrainerProcess
 from gossamer.node.downloads.providers import BaseProviders
 from gossamer.node.estimates.member_needs import Footprint
@@ -116,8 +116,6 @@ async def open_training(
             "forward_only applies only to one-byte mode: this run backpropagates",
             fix="start a run in that mode: gossamer run --model NAME --data PATH --one-byte",
         )
-    if config.train:
-        await in_thread(name_sensitive_files, context.home, config, spec)
     providers = await _holders(context)
     if spec.is_custom:
         await log_costs(context, providers, keeping_footprint(spec.model.parameters))
@@ -245,6 +243,8 @@ class TrainerLauncher:
 
     async def relaunch(self) -> Link:
         self.close()
+        context = self._context  # The files may have changed since the start.
+        await in_thread(OwnData(context.home, context.config, context.spec).refuse_protected_records)
         self._process = TrainerProcess(self._context.home.adapt_commands)
         await self._on_built(await _load_model(self._context, self._source, self._process))
         return self._process.link

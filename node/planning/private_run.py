@@ -64,7 +64,9 @@ def with_privacy_facts(
     spec = plan.spec
     with contextlib.closing(ModelEncoder(model, plain_completions=location.plain_completions)) as encoder:
         records = read_private_records(spec, location, encoder)
-    accounts = dict(Ledger(request.ledger).accounts_with(records.keys)) if request.ledger else {}
+    accounts = (
+        dict(Ledger(request.ledger).accounts_with(records.ledger_keys().searched)) if request.ledger else {}
+    )
     terms = Terms.of(spec, b"", records.public_count, accounts, request.epsilon)
     spent = epsilon_of(terms.history, terms.delta)
     if not terms.steps:

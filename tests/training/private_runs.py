@@ -14,6 +14,8 @@ from gossamer.node.base.base import spec_based_on
 from gossamer.training.data.loading.location import DataLocation, PrivacyAccount
 from gossamer.training.inner.memory.memory_plan import MemoryPlan
 from gossamer.training.inner.trainer import Trainer
+from gossamer.training.privacy.ledger import Charge, Keys, Ledger, RunAccount
+from gossamer.training.privacy.spent import PrivacySpent
 from gossamer.training.spec.recipe_rules import LATEST
 from gossamer.training.spec.run_spec import RunSpec, parse_run_spec, run_id
 from tests.training.families import FAMILIES
@@ -78,3 +80,10 @@ class PrivateRun:
             plan=plan,
             **seeded,
         )
+
+
+def charge(ledger: Ledger, keys: Keys, run: bytes = b"run") -> None:
+    """Record a private step on the records with these keys."""
+    spent = PrivacySpent(epsilon=1, epsilon_max=1, delta=1e-5, steps=1, is_exhausted=True)
+    step = Charge(records=ledger.register(keys), noise=1, rate=0.1, steps=1)
+    ledger.store(run, RunAccount(charges=(step,), spent=spent))

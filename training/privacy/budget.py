@@ -11,6 +11,7 @@ from dataclasses import dataclass
 
 from msgspec.structs import replace
 
+from gossamer.training.data.record_keys import RecordKeys
 from gossamer.training.privacy.accountant import (
     History,
     NoisySteps,
@@ -19,7 +20,7 @@ from gossamer.training.privacy.accountant import (
     epsilon_of,
     noise_within,
 )
-from gossamer.training.privacy.ledger import Charge, Keys, Ledger, RunAccount
+from gossamer.training.privacy.ledger import Charge, Ledger, RunAccount
 from gossamer.training.privacy.spent import PrivacySpent
 from gossamer.training.spec.privacy import DELTA_MAX
 from gossamer.training.spec.run_spec import RunSpec
@@ -105,12 +106,19 @@ class Budget:
     """Charges a run's steps to the ledger. Raises LedgerError."""
 
     def __init__(
-        self, ledger: Ledger, spec: RunSpec, run: bytes, *, keys: Keys, records: int, own_limit: float | None
+        self,
+        ledger: Ledger,
+        spec: RunSpec,
+        run: bytes,
+        *,
+        keys: RecordKeys,
+        records: int,
+        own_limit: float | None,
     ) -> None:
-        self.terms = Terms.of(spec, run, records, dict(ledger.accounts_with(keys)), own_limit)
+        self.terms = Terms.of(spec, run, records, dict(ledger.accounts_with(keys.searched)), own_limit)
         self._ledger = ledger
         self._run = run
-        self._records = ledger.register(keys)
+        self._records = ledger.register(keys.stored)
         self._earlier = account.charges if (account := ledger.account(run)) else ()
         self._taken = 0
         self._store()

@@ -4,7 +4,8 @@ The ledger is apart from the runs' folders and checkpoints, and its counts only 
 the removal of a run refunds a step. A damaged file stops private training.
 
 A data set is recognized by the hashes of its records. Earlier steps count against it if their data set has any record
-in common with it, so that moving, renaming or extending the files does not renew the budget.
+in common with it, so that moving, renaming, extending or rereading the files does not renew the budget
+(``data.record_keys``). A run's records also stay protected from runs without noise, until the user releases them.
 """
 
 from __future__ import annotations
@@ -27,7 +28,8 @@ from gossamer.common.system.access import create_private_folder
 from gossamer.training.privacy.spent import PrivacySpent
 
 Keys = NDArray[np.uint64]
-"""The hashes of a data set's training records, sorted."""
+"""Hashes of records, sorted."""
+CLEARED_MAX = 64
 
 
 class LedgerError(GossamerError):
@@ -63,17 +65,37 @@ class Ledger:
 
     def accounts_with(self, keys: Keys) -> Iterator[tuple[bytes, RunAccount]]:
         """Yield the runs that have trained on any of these records, each with only the charges that concern them."""
-        with _explained(self._folder):
-            names = sorted(os.listdir(self._folder)) if self._folder.exists() else []
-        for file in (self._folder / name for name in names if name.endswith(".json")):
+        for file in self._account_files():
             account = self._read(file)
             related = {
-                name for name in {each.records for each in account.charges} if self._overlaps(name, keys)
+                name
+                for name in {each.records for each in account.charges}
+                if np.isin(keys, self._keys(name)).any()
             }
             if charges := tuple(each for each in account.charges if each.records in related):
                 with _explained(file):
                     run = bytes.fromhex(file.stem.removeprefix("run-"))
                 yield run, msgspec.structs.replace(account, charges=charges)
+
+    def protected(self) -> Keys:
+        """Return the keys of the records that no run without differential privacy may use."""
+        kept = (np.setdiff1d(self._keys_of_run(file), self._released(file)) for file in self._account_files())
+        return np.unique(np.concatenate([np.zeros(0, np.uint64), *kept]))
+
+    def release(self, keys: Keys) -> None:
+        """End the protection that the runs so far have given these records. Their charges remain."""
+        for file in self._account_files():
+            if (own := np.intersect1d(keys, self._keys_of_run(file))).size:
+                released = np.union1d(own, self._released(file))
+                self._write(file.with_suffix(".released"), released.astype("<u8").tobytes())
+
+    def has_cleared(self, search: str) -> bool:
+        """Return whether the search with this digest has found no protected record."""
+        return search.encode() in self._optional(self._folder / "cleared").split()
+
+    def clear(self, search: str) -> None:
+        searches = [*self._optional(file := self._folder / "cleared").split(), search.encode()]
+        self._write(file, b"\n".join(searches[-CLEARED_MAX:]))
 
     def register(self, keys: Keys) -> str:
         """Store the hashes of a data set, and return its name for a ``Charge``."""
@@ -90,15 +112,32 @@ class Ledger:
     def _file_of(self, run: bytes) -> Path:
         return self._folder / f"run-{run.hex()}.json"
 
+    def _account_files(self) -> list[Path]:
+        with _explained(self._folder):
+            names = sorted(os.listdir(self._folder)) if self._folder.exists() else []
+        return [self._folder / name for name in names if name.endswith(".json")]
+
+    def _keys_of_run(self, file: Path) -> Keys:
+        names = {each.records for each in self._read(file).charges}
+        return np.concatenate([np.zeros(0, np.uint64), *map(self._keys, names)])
+
+    def _released(self, account_file: Path) -> Keys:
+        with _explained(file := account_file.with_suffix(".released")):
+            return np.frombuffer(self._optional(file), "<u8")
+
+    def _optional(self, file: Path) -> bytes:
+        with _explained(file):
+            return file.read_bytes() if file.exists() else b""
+
     def _read(self, file: Path) -> RunAccount:
         with _explained(file):
             return msgspec.json.decode(file.read_bytes(), type=RunAccount)
 
-    def _overlaps(self, name: str, keys: Keys) -> bool:
+    def _keys(self, name: str) -> Keys:
         with _explained(file := self._folder / f"{name}.records"):
             if _name_of(data := file.read_bytes()) != name:
                 raise ValueError("its hash does not match")
-        return bool(np.isin(keys, np.frombuffer(data, "<u8")).any())
+        return np.frombuffer(data, "<u8")
 
     def _write(self, file: Path, data: bytes) -> None:
         unfinished = file.with_suffix(".unfinished")

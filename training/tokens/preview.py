@@ -22,12 +22,15 @@ from gossamer.training.data.documents import (
 from gossamer.training.data.loading.location import DataLocation
 from gossamer.training.data.loading.user_data import UserData
 from gossamer.training.data.read_report import ReadReport
+from gossamer.training.data.record_keys import key_of
 from gossamer.training.data.shards.documents import is_sharded
 from gossamer.training.data.shards.layout import SAMPLE_SHARDS
 from gossamer.training.data.shards.sample import DataSample, open_outside_run
 from gossamer.training.data.splits.held_out import passages_of
+from gossamer.training.spec.run_spec import RunSpec
 from gossamer.training.tokens.dataset import TokenData, truncated_tokens
 from gossamer.training.tokens.long_records import fit_record, with_repeated_start
+from gossamer.training.tokens.private_records import only_sequence, read_private_records
 from gossamer.training.tokens.shards.byte_encoder import ByteEncoder
 from gossamer.training.tokens.shards.tokenizer import ShardTokenizer
 from gossamer.training.tokens.tokenization import ModelEncoder
@@ -96,6 +99,7 @@ def examples(
     context: int,
     first: int,
     count: int,
+    is_private: bool = False,
 ) -> list[Example]:
     """Return ``count`` examples, from record ``first`` on. A byte-level model has no ``encoder``. Raises DataError."""
     documents = list(islice(_documents(source, location), first - 1, first - 1 + count))
@@ -113,10 +117,11 @@ def examples(
         if location.rules.repeats_start_tokens:
             result = with_repeated_start(result, location.context)
         fitted = fit_record(documents[number - first], result, encoder, location.context)
-        sequences = [shown for part in fitted.sequences for shown in _sequences(part, context, decode)]
-        skipped = (
-            None if fitted.sequences else f"it has {result.length:,} tokens, and the context is {context:,}"
-        )
+        parts = list(fitted.sequences)
+        if is_private and parts:
+            parts = list(filter(None, [only_sequence(parts, context)]))
+        sequences = [shown for part in parts for shown in _sequences(part, context, decode)]
+        skipped = None if parts else f"it has {result.length:,} tokens, and the context is {context:,}"
         results.append(Example(number, sequences, result.ignored, skipped, fitted.lost_answers))
     return results
 
@@ -137,6 +142,18 @@ def count_tokens(
     )
     notes = [*data.template_remarks(encoder.template), *(data.length_warning(context) or ())]
     return _counts(report, notes, **data.counts(context)._asdict())
+
+
+def count_private_tokens(
+    spec: RunSpec, location: DataLocation, encoder: ModelEncoder, *, context: int
+) -> DataCounts:
+    """Count the data of a run with differential privacy, in which a record is one sequence. Raises DataError."""
+    records = read_private_records(spec, location, encoder)
+    keys = (key_of(document_bytes(document)) for document in _documents("jsonl", location))
+    records.report.evaluated = [number for number, key in enumerate(keys, 1) if key in records.evaluated_keys]
+    notes = [*records.data.template_remarks(encoder.template), *(records.length_warning or ())]
+    sizes = records.data.counts(context)._replace(longest=records.longest, left_out=records.left_out)
+    return _counts(records.report, notes, **sizes._asdict())
 
 
 def count_bytes(source: Source, location: DataLocation) -> DataCounts:

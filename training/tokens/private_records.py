@@ -6,9 +6,10 @@ thresholds that depend on all others. Here a record's fate depends only on itsel
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
-from itertools import groupby, islice
+from functools import partial
+from itertools import chain, groupby, islice
 
 import numpy as np
 from blake3 import blake3
@@ -19,7 +20,9 @@ from gossamer.common.formatting import pluralize
 from gossamer.training.data.documents import DataError, Document, Encoder, TokenizedDocument, document_bytes
 from gossamer.training.data.loading.location import DataLocation
 from gossamer.training.data.loading.user_data import UserData
+from gossamer.training.data.parsing.structured_files import file_format
 from gossamer.training.data.read_report import ReadProgress, ReadReport, SkipReason
+from gossamer.training.data.record_keys import RecordKeys, key_of, keys_of_trained, keys_to_search
 from gossamer.training.data.splits.held_out import A_TENTH
 from gossamer.training.spec.models import HuggingFaceSpec
 from gossamer.training.spec.run_spec import RunSpec
@@ -65,10 +68,17 @@ class PrivateRecords:
     lengths: NDArray[np.int64]
     keys: NDArray[np.uint64]
     """The sorted hashes of the training records."""
+    evaluated_keys: frozenset[int]
+    """Those of the records on which the held-out loss is measured."""
+    ledger_keys: Callable[[], RecordKeys]
+    """Reads the files again."""
     public_count: int
     """About the number of training records. It follows from the number of all records, rounded to two digits."""
     data: TokenData
     length_warning: tuple[str, str] | None
+    longest: int
+    left_out: int
+    report: ReadReport
 
 
 def read_private_records(
@@ -125,10 +135,23 @@ def read_private_records(
         rows=rows,
         lengths=lengths,
         keys=keys,
+        evaluated_keys=frozenset(tokenizer.keys[len(keys) :]),
+        ledger_keys=partial(files.ledger_keys, keys),
         public_count=max(1, public // (part[1] if part else 1)),
         data=TokenData(arrays),
         length_warning=(what, remedy(tokenizer.longest)) if shortened or left_out else None,
+        longest=tokenizer.longest,
+        left_out=left_out,
+        report=report,
     )
+
+
+def only_sequence(sequences: Sequence[TokenizedDocument], context: int) -> TokenizedDocument | None:
+    """Return the beginning of a record's sequence with the most trained tokens, or None if that trains none."""
+    best = max(sequences, key=lambda each: int(each.loss_mask.sum()))
+    loss_mask = best.loss_mask[:context].astype(np.bool_)
+    loss_mask[:1] = False
+    return TokenizedDocument(best.tokens[:context].copy(), loss_mask) if loss_mask.any() else None
 
 
 def public_count(spec: RunSpec, location: DataLocation) -> int:
@@ -152,6 +175,7 @@ class _RecordFiles:
     def __init__(self, location: DataLocation, report: ReadReport) -> None:
         data = UserData("jsonl", location, report)
         data.report_plan(report)
+        self._location = location
         self._report = report
         self._readers = list(data.readers())
         self.has_validation = any(split == "validation" and reader.files for split, reader in self._readers)
@@ -170,7 +194,7 @@ class _RecordFiles:
         for split in ("train", "validation"):
             for document in self._documents(split, self._report):
                 progress.add(len(text := document_bytes(document)))
-                key = int.from_bytes(blake3(text).digest(8), "big")
+                key = key_of(text)
                 if key in seen:
                     self._report.skip(SkipReason.REPEAT if split == "train" else SkipReason.ALSO_TRAINED)
                     continue
@@ -178,6 +202,14 @@ class _RecordFiles:
                 is_held_out = split == "validation" or key < held_out_share * 2**64
                 if is_held_out or key % part[1] == part[0] - 1:
                     yield Part(key, document, text, is_held_out)
+
+    def ledger_keys(self, trained: NDArray[np.uint64]) -> RecordKeys:
+        columns, rules = self._location.columns, self._location.rules
+        files = [file for split, reader in self._readers if split == "train" for file in reader.files]
+        whole = keys_of_trained(files, columns, rules, set(trained.tolist()))
+        stored = np.union1d(trained, np.fromiter(whole, np.uint64))
+        others = chain.from_iterable(keys_to_search(file, columns) for file in files if file_format(file))
+        return RecordKeys(stored, np.union1d(stored, np.fromiter(others, np.uint64)))
 
     def _documents(self, wanted: str, report: ReadReport) -> Iterator[Document]:
         for number, (split, reader) in enumerate(self._readers):
@@ -197,18 +229,15 @@ class _Tokenizer:
         return max(self._longest, self.encoder.long_records.longest)
 
     def add(self, parts: list[Part], context: int) -> None:
-        """Of a record that yields several sequences, keep the one with the most trained tokens."""
         for key, group in groupby(self.encoder.encode(parts), key=lambda pair: pair[0].key):
             sequences = [sequence for _, sequence in group]
-            best = max(sequences, key=lambda each: int(each.loss_mask.sum()))
-            loss_mask = best.loss_mask[:context].astype(np.bool_)
-            loss_mask[:1] = False
-            if loss_mask.any():
+            if kept := only_sequence(sequences, context):
                 self.keys.append(key)
-                self._sequences.append(TokenizedDocument(best.tokens[:context].copy(), loss_mask))
-                self.shortened += len(sequences) > 1 or len(best.tokens) > context
-                self._longest = max(self._longest, len(best.tokens))
-                self._tokens += len(loss_mask)
+                self._sequences.append(kept)
+                longest = max(len(each.tokens) for each in sequences)
+                self.shortened += len(sequences) > 1 or longest > context
+                self._longest = max(self._longest, longest)
+                self._tokens += len(kept.tokens)
         if self._tokens > TOKENS_MAX:
             raise _too_large(pluralize(TOKENS_MAX, "token"))
 

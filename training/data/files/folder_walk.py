@@ -52,8 +52,8 @@ def walk(root: Path, home: Path | None, report: ReadReport) -> list[FoundFile]:
         )
     if not root.is_dir():
         return [_named_file(root)]
-    rules = IgnoreRules.above(_real(root), _is_home)
-    found = _Walk(root, home, None if _is_snapshot(root) else rules)
+    is_published = _is_download(root) or _is_shared_copy(root)
+    found = _Walk(root, home, None if is_published else IgnoreRules.above(_real(root), _is_home))
     for fewer in (IgnoreRules(), None):  # The user named this folder, so git cannot rule out all of it.
         if found.is_ignored_as_a_whole:
             found = _Walk(root, home, fewer)
@@ -79,7 +79,8 @@ class _Walk:
         self.files: list[FoundFile] = []
         self.report = ReadReport()
         self._root, self._home, self._rules = _real(root), home, rules
-        self._names_links = not _is_snapshot(root)
+        self._finds_secrets = not _is_shared_copy(root)
+        self._names_links = self._finds_secrets and not _is_download(root)
         self._has_ignored = False
         self._visited: set[tuple[int, int]] = set()
         folders = list(self._visit(root, "", rules))[::-1]
@@ -134,7 +135,7 @@ class _Walk:
         shown = f"{name}/" if is_folder else name
         # Windows links folders with junctions, which are no symbolic links.
         is_link = entry.is_symlink() or (
-            is_folder and getattr(entry.stat(follow_symlinks=False), "st_reparse_tag", 0)
+            is_folder and getattr(entry.stat(follow_symlinks=False), "st_reparse_tag", False)
         )
         target = _real(Path(entry.path)) if is_link else None
         if target and _belongs_to_node(target, self._home):
@@ -144,7 +145,11 @@ class _Walk:
             self._has_ignored = True
             return False
         names = (entry.name, target.name) if target else (entry.name,)
-        if not is_folder and (secret := secret_in(entry.path, _size(entry.stat()), names)):
+        if (
+            self._finds_secrets
+            and not is_folder
+            and (secret := secret_in(entry.path, _size(entry.stat()), names))
+        ):
             self.report.skip(secret, name)
             return False
         if target and self._names_links and not target.is_relative_to(self._root):
@@ -180,12 +185,19 @@ def _is_home(folder: Path) -> bool:
     return any(os.path.lexists(folder / name) for name in NODE_FILES)
 
 
-def _is_snapshot(folder: Path) -> bool:
-    """Return whether ``folder`` is in the Hub's cache, where every file is a link to a published one."""
-    return any(
+def _is_download(folder: Path) -> bool:
+    """Return whether ``folder`` is a snapshot in the Hub's cache, or our folder OWNER+NAME of links into that."""
+    folder = _real(folder)
+    return (folder.parent.name == "gossamer" and "+" in folder.name) or any(
         each.name == "snapshots" and each.parent.name.startswith(("datasets--", "models--"))
-        for each in _real(folder).parents
+        for each in folder.parents
     )
+
+
+def _is_shared_copy(folder: Path) -> bool:
+    """Return whether ``folder`` is in a run's folder. All members must read all of its files."""
+    runs = _real(folder).parent.parent
+    return runs.name == "runs" and _is_home(runs.parent)
 
 
 def _belongs_to_node(path: Path, home: Path | None) -> bool:

@@ -48,7 +48,7 @@ def open_budget(spec: RunSpec, task: LanguageTask, run: bytes) -> Budget:
         Ledger(account.ledger),
         spec,
         run,
-        keys=records.keys,
+        keys=records.ledger_keys(),
         records=records.public_count,
         own_limit=account.epsilon_max,
     )

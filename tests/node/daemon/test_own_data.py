@@ -1,0 +1,100 @@
+"""What a node checks in its member's files before it trains on them or shares them."""
+
+import shutil
+from functools import partial
+from pathlib import Path
+
+import numpy as np
+import pytest
+import trio
+from msgspec.structs import replace
+
+from gossamer.node.daemon.own_data import OwnData, ProtectedRecords
+from gossamer.node.home.config import NodeConfig
+from gossamer.node.home.creation import prepare_home
+from gossamer.node.home.folder import Home
+from gossamer.node.shared_data.location import folder_name
+from gossamer.node.shared_data.origins import remember_origins
+from gossamer.training.data.record_keys import key_of
+from gossamer.training.privacy.ledger import Ledger
+from gossamer.training.spec.recipe_rules import LATEST
+from gossamer.training.spec.run_spec import RunSpec, parse_run_spec, run_id
+from gossamer.training.spec.sections import OneByteSpec
+from gossamer.training.spec.shared_data import MixedSourceSpec, SharedDataSpec
+from tests.node.daemon.in_process import daemon_main
+from tests.training.private_runs import RECORDS, SPEC, charge, write_records
+
+TEXT = parse_run_spec('name = "plain"\ndata.source = "text"\n')
+PLAIN = parse_run_spec(
+    f'name = "plain"\nrecipe = {LATEST}\nmodel.kind = "huggingface"\ndata.source = "jsonl"\n'
+)
+SHARED = replace(
+    PLAIN, data=replace(PLAIN.data, shared=SharedDataSpec(size_bytes=1, listing="a" * 64, listing_bytes=1))
+)
+
+
+@pytest.fixture
+def home(tmp_path: Path) -> Home:
+    prepare_home(home := Home.at(tmp_path / "home"))
+    charge(Ledger(home.privacy_folder), np.array([key_of(RECORDS[0].encode())], np.uint64))
+    return home
+
+
+@pytest.fixture
+def mine(tmp_path: Path) -> Path:
+    return write_records(tmp_path / "data" / "mine.jsonl", RECORDS).parent
+
+
+def check(home: Home, spec: RunSpec, data: Path | None, *, joins: bool = False, trains: bool = True) -> None:
+    home.run_folder(run_id(spec)).mkdir(exist_ok=True)
+    OwnData(home, NodeConfig(data_path=data, train=trains), spec).check_at_start(is_first_join=joins)
+
+
+@pytest.mark.parametrize("spec", [TEXT, replace(TEXT, init="shared", one_byte=OneByteSpec()), PLAIN, SHARED])
+def test_a_run_without_noise_is_refused(home, mine, spec):
+    with pytest.raises(ProtectedRecords, match=r"mine\.jsonl") as refusal:
+        check(home, spec, mine)
+    assert "gossamer data unprotect --data" in str(refusal.value.fix)
+    check(home, spec, write_records(mine / "mine.jsonl", RECORDS[1:]))
+
+
+async def test_the_node_itself_refuses(home, mine):
+    config = NodeConfig(data_path=mine, listen=("/ip4/127.0.0.1/tcp/0",), upnp=False, dashboard_port=0)
+    with (
+        pytest.RaisesGroup(ProtectedRecords, allow_unwrapped=True, flatten_subgroups=True),
+        trio.fail_after(120),
+    ):
+        await daemon_main(home, config, TEXT)()
+
+
+def test_only_what_the_run_would_use_counts(home, mine):
+    check(home, parse_run_spec(SPEC), mine)
+    check(home, PLAIN, mine, trains=False)
+    with pytest.raises(ProtectedRecords):
+        check(home, PLAIN, mine, joins=True)
+    with pytest.raises(ProtectedRecords):
+        check(home, SHARED, mine, trains=False)
+
+
+def test_a_founders_copy_counts_but_not_that_of_a_member_who_joined(home, mine):
+    shutil.copytree(mine, home.run_folder(run_id(SHARED)) / folder_name(SHARED.shared_data))
+    with pytest.raises(ProtectedRecords):
+        check(home, SHARED, None)
+    check(home, SHARED, mine, joins=True)
+    check(home, SHARED, mine)
+
+
+def test_every_source_of_a_mixture_counts(home, mine):
+    source = partial(MixedSourceSpec, size_bytes=1, listing_bytes=1, source="jsonl", share=0.5)
+    first = replace(SHARED.shared_data, label="first")
+    data = replace(SHARED.data, shared=first, mixed=(source(listing="b" * 64, label="mine"),))
+    remember_origins(home, spec := replace(SHARED, data=data), [mine])
+    with pytest.raises(ProtectedRecords):
+        check(home, spec, None)
+
+
+def test_secrets_are_named_in_a_warning(tmp_path, mine, log_entries):
+    prepare_home(home := Home.at(tmp_path / "new"))
+    (mine / "prod.env").write_text("PASSWORD=made-up\n")
+    check(home, TEXT, mine)
+    assert [each["log_level"] for each in log_entries if "prod.env" in each["event"]] == ["warning"]
