@@ -32,7 +32,6 @@ MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
 RUN = [
     "--from-scratch",
     "--share-data",
-    "--private",
     "--context",
     "64",
     "--steps",

@@ -105,7 +105,13 @@ async def _swarm(lines: list[ShapedHost], folder: Path, *, corrupt: bool) -> Asy
     with contextlib.ExitStack() as running:
         members: list[Daemon] = []
         for number, line in enumerate(lines[:MEMBERS]):
-            arguments: list[str | Path] = ["--run", spec_file, "--part", f"{number + 1}/{MEMBERS}"]
+            arguments: list[str | Path] = [
+                "--run",
+                spec_file,
+                "--no-private",
+                "--part",
+                f"{number + 1}/{MEMBERS}",
+            ]
             if members:
                 arguments += ["--bootstrap", members[0].address]
             program = [corrupt_provider.__file__] if corrupt and number == MEMBERS - 1 else ["-m", "gossamer"]
@@ -134,7 +140,7 @@ async def join(
     with tempfile.TemporaryDirectory() as name:
         folder = Path(name)
         async with _swarm(lines, folder, corrupt=corrupt) as members:
-            arguments = ["--run", folder / "run.toml", "--bootstrap", members[0].address]
+            arguments = ["--run", folder / "run.toml", "--no-private", "--bootstrap", members[0].address]
             with Daemon(lines[MEMBERS], folder, arguments) as newcomer:
                 joined = JoinResult(newcomer)
                 with trio.move_on_after(WAIT_S_MAX) as deadline:

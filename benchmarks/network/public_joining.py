@@ -52,6 +52,10 @@ context = 64
 held_out_bytes = 16384
 [train]
 steps = 100000
+[merge]
+robust = true
+replicas = 2
+newcomers = "earned"
 """
 
 

@@ -18,7 +18,7 @@ from pathlib import Path
 from benchmarks.internet import Host, Place, Unavailable, internet
 from benchmarks.network.kubo import add_ipfs_option, kubo_network
 from tests.process.single_node import SingleNode
-from tests.process.swarm import with_steps
+from tests.process.swarm import FOR_STRANGERS, with_steps
 
 KUBO_PLACES = [Place(subnet, 100) for subnet in (1, 2, 3)]
 NAME = "process-test"
@@ -35,7 +35,7 @@ def is_listed(host: Host, home: Path, options: list[str]) -> bool:
 def measure(folder: Path, ipfs: str, minutes: list[int], *, hidden: bool) -> int:
     """Look the swarm up at each of ``minutes`` after its start, and return how often it was found."""
     spec_file = folder / "run.toml"
-    spec_file.write_text(with_steps(20))
+    spec_file.write_text(with_steps(20, FOR_STRANGERS))
     places = [*KUBO_PLACES, Place(4, 20, hidden=hidden), Place(5, 20, hidden=True)]
     found = 0
     with internet(places) as (*servers, home, visitor), kubo_network(ipfs, servers, folder) as kubos:

@@ -154,7 +154,7 @@ def measure(folder: Path, arguments: argparse.Namespace) -> list[float]:
             kubo_network(arguments.ipfs, hosts[: len(KUBO_PLACES)], place) as kubos,
         ):
             options = ["--run", str(spec_file), "--relays", "--bootstrap", kubos[0].address]
-            options += ["--private"] if arguments.private else []
+            options += [] if arguments.private else ["--no-private"]
             took_s = trio.run(
                 partial(try_once, place, hosts[len(KUBO_PLACES) :], options, warns=arguments.random_ports)
             )

@@ -32,7 +32,7 @@ LOG_FILES_MAX = 4
 REMOVED = "(removed)"
 _SECRET_SETTING = re.compile(r"secret|token|password|passphrase|credential|(^|_)key($|_)", re.IGNORECASE)
 _SECRET_TEXT = re.compile(
-    r"(?i)\b(\w*(?:secret|token|password|passphrase)[\"']?\s*[=:]\s*[\"']?)[^\s&\"',}]+"
+    r"(?i)\b(\w*(?:secret|ticket|token|password|passphrase)[\"']?\s*[=:]\s*[\"']?)[^\s&\"',}]+"
 )
 
 

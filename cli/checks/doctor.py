@@ -159,7 +159,7 @@ def _check_context(common: CommandContext, invite: str | None, bootstrap: Sequen
         run=run,
         bootstrap=[*(parsed.addresses if parsed is not None else ()), *bootstrap],
         now_unix_s=datetime.datetime.now(datetime.UTC).timestamp(),
-        swarm_key=(parsed and parsed.swarm_key) or _stored_swarm_key(home, run),
+        swarm_key=(parsed and parsed.credential) or _stored_swarm_key(home, run),
     )
 
 

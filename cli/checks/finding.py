@@ -17,7 +17,7 @@ from gossamer.common.errors import REPORT_BUG, GossamerError
 from gossamer.common.system import shell
 from gossamer.node.home.config import NodeConfig
 from gossamer.node.home.folder import Home
-from gossamer.p2p.identity.swarm_key import SwarmKey
+from gossamer.p2p.identity.swarm_key import SwarmKey, Ticket
 
 CHECK_S_MAX = 90.0
 """Mostly for importing torch from a slow disk and initializing a GPU."""
@@ -46,7 +46,7 @@ class CheckContext:
     bootstrap: Sequence[str]
     """Addresses to dial in addition to those in the address book, each ending in ``/p2p/<peer id>``."""
     now_unix_s: float
-    swarm_key: SwarmKey | None = None
+    swarm_key: SwarmKey | Ticket | None = None
     """The key to dial with, if the swarm is private."""
 
 

@@ -27,7 +27,7 @@ from gossamer.common.errors import (
 )
 from gossamer.common.limits import DEFAULT_LIMITS, Limits
 from gossamer.common.system import shell
-from gossamer.p2p.identity.swarm_key import SwarmKey
+from gossamer.p2p.identity.swarm_key import SwarmKey, Ticket
 from gossamer.p2p.transport import PeerId, PeerInfo, Transport
 
 if TYPE_CHECKING:
@@ -47,7 +47,7 @@ KEY_POLL_PAUSES_S = (6.0, 11.0)
 
 
 def _throwaway_transport(
-    *listen: str, swarm_key: SwarmKey | None = None, limits: Limits = DIAL_LIMITS
+    *listen: str, swarm_key: SwarmKey | Ticket | None = None, limits: Limits = DIAL_LIMITS
 ) -> AbstractAsyncContextManager[Transport]:
     from gossamer.p2p.identity.keys import Identity
     from gossamer.p2p.libp2p.transport import open_libp2p

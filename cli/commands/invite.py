@@ -19,7 +19,6 @@ if TYPE_CHECKING:
     from gossamer.node.daemon.control.socket import MakeInvite
 
 EXPIRES_DEFAULT = "7d"
-"""Long enough for a person to respond, and about as long as a residential IP address stays the same."""
 POLL_S, POLLS_MAX = 0.5, 60
 """Polling of a freshly started node that is still querying its router or looking for relays."""
 POLLS_PER_MESSAGE = 8
@@ -49,7 +48,7 @@ def invite(
     """Print an invite that lets another machine join this swarm.
 
     On the other machine, pass it to `gossamer join`, or to `gossamer.Swarm` if the members' own programs train the
-    run. The invite of a private swarm contains the swarm key, so keep it secret.
+    run. The invite of a private swarm admits anyone who reads it until it expires, so keep it secret.
     """
     from gossamer.cli.views.invite_advice import advice
     from gossamer.gossip.address_ranges import widest_scope
@@ -78,9 +77,7 @@ def invite(
             soft_wrap=True,
         )
     if answer["secret"]:
-        common.hint(
-            "secret   it contains the swarm key: anyone who reads it can connect, even after it expires"
-        )
+        common.hint("secret   anyone who reads it can join, for as long as it is valid")
     if is_custom:
         channel = " over a private channel" if answer["secret"] else ""
         common.hint(

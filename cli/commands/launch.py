@@ -39,7 +39,7 @@ from gossamer.node.planning.request import RunRequest
 from gossamer.node.starting.base_model import StoppedEarly
 from gossamer.node.starting.bootstrap import split_bootstrap
 from gossamer.node.starting.preparing import prepare_start
-from gossamer.node.starting.privacy import store_invited_key
+from gossamer.node.starting.privacy import accept_invite
 from gossamer.node.starting.resolving import StartRequest, resolve_start
 from gossamer.node.starting.target import FromSpec, Join, Resume, Target, target_of_file
 from gossamer.p2p.identity.keys import Identity
@@ -56,6 +56,7 @@ def request_of(
     *,
     epsilon: float | None = None,
     private: bool | None = None,
+    key_file: Path | None = None,
     in_testnet: bool = False,
 ) -> StartRequest:
     flags.check(data)
@@ -63,6 +64,7 @@ def request_of(
         settings=flags.settings(data) | {"epsilon": epsilon, "log_level": common.log_level},
         bootstrap=flags.bootstrap or (),
         private=private,
+        key_file=key_file,
         linger=flags.linger,
         is_rendezvous=flags.bootstrap_only,
         started_by=started_by,
@@ -100,6 +102,7 @@ def run(
         start_notices.tell_resolved(common, start)
         with prepare_start(start, target, request) as prepared:
             start_notices.tell_prepared(common, prepared)
+            start_notices.tell_access(common, prepared, request)
             on_up = partial(welcome, common, prints_invite=fine_tune is not None)
             serve(replace(prepared.start, on_up=on_up), prepared.trainer)
 
@@ -127,10 +130,14 @@ def join(
             confirm_joining(common, config, swarm)
 
         peer, is_new, _ = prepare_home(home)
+        if swarm.invite and swarm.invite.credential:
+            request = replace(request, private=True)
         start = resolve_start(home, Join(swarm.run, swarm.addresses), request)
         if not start.bootstrap and not config.lan:
             raise no_members_error(swarm.run, public_peers)
-        key = store_invited_key(home, swarm.invite) if swarm.invite else None
+        key = accept_invite(home, swarm.invite) if swarm.invite else None
+        if swarm.invite and key == "ticket":
+            start = replace(start, ticket=swarm.invite.ticket)
         startup.begin(start, peer)
         start_notices.tell_joining(common, start, key, peer, is_new=is_new)
         serve(replace(start, waits_for_seat=wait, on_up=partial(welcome, common, prints_invite=False)))

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from pathlib import Path
 from typing import Annotated
 
 import typer
@@ -60,12 +61,13 @@ def run(
         bool | None,
         typer.Option(
             "--private/--no-private",
-            help="Create a swarm key if the run has none. Only peers with the key can connect. By default, a new run"
-            " is private if it replaces a private run of the same name.",
+            help="A new run admits only those whom a member invites. With --no-private, anyone who reaches this"
+            " node can join it. --private also closes a stored run that is open.",
         ),
     ] = None,
     flags: NodeFlags,
     parent: Annotated[int | None, typer.Option("--parent", hidden=True)] = None,
+    key_file: Annotated[Path | None, typer.Option("--swarm-key", hidden=True)] = None,
     for_program: ForProgram = False,
 ) -> None:
     """Fine-tune or pretrain a model, start a run from a spec, or resume the last run.
@@ -90,6 +92,7 @@ def run(
         "program" if for_program else "run",
         epsilon=new_run.epsilon,
         private=private,
+        key_file=key_file,
         in_testnet=parent is not None,
     )
     fine_tune = quick_start.request_of(common, request, new_run, others)

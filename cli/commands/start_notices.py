@@ -17,15 +17,17 @@ from gossamer.node.runs.past_runs import PastRun, past_run
 from gossamer.node.runs.stored_run import StoredRun
 from gossamer.node.starting.preparing import Prepared
 from gossamer.node.starting.privacy import KeyOutcome
+from gossamer.node.starting.resolving import StartRequest
 from gossamer.p2p.identity.keys import Identity
 from gossamer.training.spec.defaults import is_for_strangers
 from gossamer.training.spec.run_spec import RunSpec
 
 _KEY_NOTES: dict[KeyOutcome, str] = {
+    "ticket": "will hold the swarm key, once a member has accepted the invite",
     "new": f"(new, {PRIVATE}), from the invite: both are secret",
     "replaced": f"(replaced, {PRIVATE}), from the invite: both are secret",
-    "same": "matches the key in the invite",
-    "kept": "is used because the invite has no key; to join an open swarm, move it away",
+    "same": "matches the invite",
+    "kept": "is used, although the invite is for an open swarm; to join that, delete this file",
 }
 
 
@@ -41,10 +43,10 @@ def tell_resolved(common: CommandContext, start: NodeStart) -> None:
     """Say what is known before the model is loaded, so that the user can stop early."""
     if start.config.public and start.started_by != "program":
         if start.spec is not None:
-            _warn_unless_for_strangers(common, start.spec)
-            _recommend_keeper(common, start.spec)
+            _warn_without_stewards(common, start.spec)
+            _recommend_keeper(common)
         elif past := past_run(start.home, start.run_id):
-            _warn_unless_for_strangers(common, past.spec)
+            _warn_without_stewards(common, past.spec)
     tell_public_network(common, start.config)
     if flags := start.inherited.as_flags():
         announce("remembered options", [("options", f"as before: {flags}")], options=flags)
@@ -59,21 +61,32 @@ def tell_resolved(common: CommandContext, start: NodeStart) -> None:
 
 
 def tell_prepared(common: CommandContext, prepared: Prepared) -> None:
-    spec, key_file = prepared.start.spec, common.home.swarm_key_file(prepared.start.run_id)
-    if name := prepared.private_like:
-        common.hint(
-            f"private   like the earlier run {name}; to start an open swarm instead, pass --no-private"
-        )
+    spec = prepared.start.spec
     if prepared.superseded:
         tell_superseded(common, prepared.superseded)
-    if prepared.has_new_key:
-        detail(common, f"private   {key_file} (new, {PRIVATE})")
-        detail(common, "next      invite others while this node runs: gossamer invite")
     if spec and spec.stewards and not prepared.start.bootstrap:
         _warn_unless_steward(common, spec, prepared.start.run_id)
-    if spec and spec.one_byte and spec.lora and not key_file.exists():
+
+
+def tell_access(common: CommandContext, prepared: Prepared, request: StartRequest) -> None:
+    start = prepared.start
+    key_file = start.home.swarm_key_file(start.run_id)
+    if prepared.has_new_key and start.spec is None:
         common.hint(
-            "trust     no member can check another's probes; --private admits only those whom you invite"
+            "private   the run has a new key, so its other members need a new invite: gossamer invite"
+        )
+    if prepared.has_new_key and (start.bootstrap or start.config.lan):
+        common.warn(
+            "warning   this new run is private, so it does not meet others who have started the same spec\n"
+            "fix       let one member start it, and join with that member's invite: gossamer join 'INVITE'"
+        )
+    if key_file.exists() and start.config.advertise:
+        common.hint("advertise this setting has no effect, because the run is private")
+    if not (key_file.exists() or start.config.public or start.config.allow or request.private is False):
+        common.warn(
+            "open      anyone who reaches this node can join the run, and gets its model and any shared data\n"
+            "fix       to close it, stop, and then: gossamer run --private\n"
+            "          the other members then need a new invite: gossamer invite"
         )
 
 
@@ -97,7 +110,7 @@ def tell_joining(
     )
     if key is not None:
         note = f"private   {start.home.swarm_key_file(start.run_id)} {_KEY_NOTES[key]}"
-        if key in ("new", "same"):
+        if key in ("ticket", "new", "same"):
             detail(common, note)
         else:
             common.hint(note)
@@ -108,12 +121,9 @@ def tell_joining(
         )
 
 
-def _recommend_keeper(common: CommandContext, spec: RunSpec) -> None:
-    if is_for_strangers(spec):
-        common.hint(
-            "keeper    while this node is off, volunteers may have to wait, and their work may be lost"
-        )
-        common.hint("          on a machine that is always on, run: gossamer join 'INVITE' --no-train")
+def _recommend_keeper(common: CommandContext) -> None:
+    common.hint("keeper    while this node is off, volunteers may have to wait, and their work may be lost")
+    common.hint("          on a machine that is always on, run: gossamer join 'INVITE' --no-train")
 
 
 def tell_public_network(common: CommandContext, config: NodeConfig) -> None:
@@ -158,19 +168,8 @@ def _explain_custom_run(common: CommandContext, run: bytes) -> None:
     common.hint(f"next      start a program that uses: gossamer.Swarm({spec.name!r}, model, optimizer{home})")
 
 
-def _warn_unless_for_strangers(common: CommandContext, spec: RunSpec) -> None:
-    if spec.one_byte and spec.lora:
-        common.warn(
-            "warning   anyone can join, and in one-byte mode any member can spoil the model\n"
-            "fix       stop, and start the run with --private instead"
-        )
-    elif not is_for_strangers(spec):
-        common.warn(
-            f"warning   anyone can join, but {spec.name} lacks the rules for strangers:"
-            " a few newcomers could outvote you and spoil the model\n"
-            "fix       stop, and start a new run with them: gossamer train new public.toml --public"
-        )
-    elif not spec.stewards:
+def _warn_without_stewards(common: CommandContext, spec: RunSpec) -> None:
+    if is_for_strangers(spec) and not spec.stewards:
         common.warn(
             f"warning   anyone can join, and {spec.name} has no stewards: visitors that earn a vote could end it\n"
             "fix       for a run that belongs to you: gossamer train new public.toml --public"

@@ -26,7 +26,7 @@ from gossamer.training.spec.sections import StdlibDataSpec
 if TYPE_CHECKING:
     from gossamer.gossip.discovery.visits import Visit
     from gossamer.p2p.identity.advert import Advert
-    from gossamer.p2p.identity.swarm_key import SwarmKey
+    from gossamer.p2p.identity.swarm_key import SwarmKey, Ticket
     from gossamer.training.spec.run_spec import RunSpec
 
 REASON_CHARS_MAX = 400
@@ -38,9 +38,8 @@ def preview_swarm(common: CommandContext, config: NodeConfig, swarm: FoundSwarm)
     from gossamer.training.spec.run_spec import spec_from_bytes
 
     with common.activity("asking the swarm's members"):
-        visit = _visit({swarm.run: swarm.addresses}, swarm.invite.swarm_key if swarm.invite else None)[
-            swarm.run
-        ]
+        credential = swarm.invite.credential if swarm.invite else None
+        visit = _visit({swarm.run: swarm.addresses}, credential)[swarm.run]
     if visit.spec is None:
         raise PeerUnreachable(
             "no member of this swarm has answered",
@@ -84,7 +83,9 @@ def confirm_joining(common: CommandContext, config: NodeConfig, swarm: FoundSwar
         raise GossamerError("the swarm was not joined", why="it was not confirmed")
 
 
-def _visit(addresses: Mapping[bytes, Sequence[str]], swarm_key: SwarmKey | None = None) -> dict[bytes, Visit]:
+def _visit(
+    addresses: Mapping[bytes, Sequence[str]], swarm_key: SwarmKey | Ticket | None = None
+) -> dict[bytes, Visit]:
     import trio
 
     from gossamer.gossip.discovery.visits import LIMITS, visit_runs

@@ -20,7 +20,6 @@ from gossamer.training.spec.sections import StdlibDataSpec
 if TYPE_CHECKING:
     from gossamer.node.daemon.context import DaemonContext
 
-INVITE_S, INVITE_PEERS = 7 * 86400, 6
 ADDRESSES_WAIT_S, POLL_S = 30.0, 0.5
 _AUDIENCES = {
     "anyone": "anyone on the internet",
@@ -35,6 +34,8 @@ async def welcome(common: CommandContext, context: DaemonContext, *, prints_invi
     """Scripts get an invite only with ``prints_invite``. A person also gets one for a run from a spec file."""
     adapt, start = common.target.adapt, context.start
     TERMINAL.show([("watch", adapt("in another terminal: gossamer top    or: gossamer dashboard"))])
+    if start.spec and not prints_invite and start.home.swarm_key_file(start.run_id).exists():
+        common.hint("private   others need an invite, even if they start the same spec: gossamer invite")
     is_on_screen = TERMINAL.is_brief and sys.stdout.isatty()
     if not (prints_invite or (is_on_screen and start.spec is not None)):
         TERMINAL.show([("invite", adapt("to let others join: gossamer invite"))])
@@ -43,9 +44,7 @@ async def welcome(common: CommandContext, context: DaemonContext, *, prints_invi
         while context.addresses.pending:  # noqa: ASYNC110 - a plain set has no event
             await trio.sleep(POLL_S)
     try:
-        answer: Any = await context.startup.handlers["invite"](
-            MakeInvite(peers=INVITE_PEERS, expires_s=INVITE_S)
-        )
+        answer: Any = await context.startup.handlers["invite"](MakeInvite())
     except GossamerError as error:
         common.warn(f"warning  there is no invite: {error.what}")
         return
@@ -58,9 +57,7 @@ async def welcome(common: CommandContext, context: DaemonContext, *, prints_invi
 
 def _show_line_to_paste(common: CommandContext, spec: RunSpec, answer: dict[str, Any]) -> None:
     data = "" if spec.shared_data or isinstance(spec.data, StdlibDataSpec) else " --data PATH"
-    if answer[
-        "secret"
-    ]:  # All users of a machine can read its command lines, so the key is pasted at a prompt.
+    if answer["secret"]:  # All users of a machine can read its command lines, so it is pasted at a prompt.
         how, line = f"a friend runs `gossamer join -{data}` and pastes this secret:", answer["invite"]
     else:  # Double quotes work in every shell.
         how, line = "a friend joins with this command:", f'gossamer join "{answer["invite"]}"{data}'
@@ -88,6 +85,10 @@ def _print_invite(common: CommandContext, spec: RunSpec, answer: dict[str, Any])
     if spec.shared_data:
         text = f"data     every member downloads this run's data: {shared_text(spec)}"
         common.err().print(text, markup=False, soft_wrap=True)
-    how = "over a private channel, because it contains the swarm key" if answer["secret"] else "to the others"
+    how = (
+        "over a private channel, because it admits anyone who reads it"
+        if answer["secret"]
+        else "to the others"
+    )
     join = "gossamer join -" if spec.shared_data else "gossamer join - --data PATH"
     common.hint(f"next     send the invite above {how}; there: {join}")

@@ -48,13 +48,13 @@ SHARE_DATA_HELP = (
 
 
 def single_data(common: CommandContext, given: Sequence[T] | None) -> T | None:
-    """Return the last ``--data``, and warn if there are more."""
+    """Return the only ``--data``. Raises BadParameter if there are more."""
     if given and len(given) > 1:
-        common.warn(
-            f"warning  only the last --data is used: {given[-1]}\n"
-            "fix      to train on all, start a new run with --share-data and a weight for each, such as --mix 80,20"
+        raise typer.BadParameter(
+            f"--data is given {len(given)} times: name one folder that holds all of it, or start a new run with"
+            " --share-data and a weight for each, such as --mix 80,20"
         )
-    return given[-1] if given else None
+    return given[0] if given else None
 
 
 def mixed_data(common: CommandContext, given: Sequence[T] | None, mix: str | None) -> tuple[T | None, Mix]:

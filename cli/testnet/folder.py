@@ -32,6 +32,7 @@ from gossamer.node.planning.length import find_local_model
 from gossamer.node.planning.shared_machine import check_node_count, measure_devices, with_shares
 from gossamer.node.runs import subspace_files
 from gossamer.node.shared_data.origins import remember_origins
+from gossamer.p2p.identity.swarm_key import SwarmKey
 from gossamer.training.data.parsing.columns import NO_COLUMNS, Columns
 from gossamer.training.inner.workload import workload_of
 from gossamer.training.spec.models import HuggingFaceSpec
@@ -88,6 +89,8 @@ def prepare_nodes(plan: LaunchPlan) -> tuple[list[NodeProcess], list[NodeProcess
     the supervisor's request.
     """
     claim_folder(plan)
+    if not _key_file(plan.folder).exists():
+        SwarmKey.generate().store(_key_file(plan.folder))
     ports = free_ports(plan.nodes + plan.alone)
     spec_file = plan.folder / "run.toml"
     write_text(spec_file, spec_as_toml(plan.spec))
@@ -152,6 +155,7 @@ def _node(
     )
     node.columns = plan.columns
     node.measure = ["own"]
+    node.key_file = _key_file(plan.folder)
     return node
 
 
@@ -185,6 +189,11 @@ def prepare_export_path(plan: LaunchPlan) -> Path:
 def supervisor_home(folder: Path) -> Home:
     """Return the home that holds the supervisor's lock and control socket."""
     return Home.at(folder / "supervisor")
+
+
+def _key_file(folder: Path) -> Path:
+    """The swarm key keeps the machine's other users out of the testnet."""
+    return folder / "swarm.key"
 
 
 def _plan_file(folder: Path) -> Path:

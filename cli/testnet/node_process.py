@@ -69,6 +69,8 @@ class NodeProcess:
         """The held-out losses that the node computes."""
         self.settings: dict[str, str] = {}
         """Further settings, by name. They override the node's settings file."""
+        self.key_file: Path | None = None
+        """The key of the swarm, which is open without one."""
         self._process: subprocess.Popen[bytes] | None = None
         self._killed = False
         self._answered = False
@@ -114,6 +116,7 @@ class NodeProcess:
         command = [sys.executable, "-P", "-m", "gossamer", "run", "--home", str(self.home.data_folder)]
         command += ["--run", str(self._spec_file), "--part", self.part, "--threads", "1", "--json"]
         command += ["--listen", f"/ip4/127.0.0.1/tcp/{self._port}", "--parent", str(os.getpid())]
+        command += ["--no-private"] if self.key_file is None else ["--swarm-key", str(self.key_file)]
         if self._base is not None:
             command += ["--base", str(self._base)]
         if self._data is not None:

@@ -42,7 +42,7 @@ _PUBLIC = typer.Option(
     help="Rehearse with the rules for strangers, and the first node as the steward. The testnet is not announced.",
 )
 _PRIVATE = typer.Option(
-    "--private", help="Add --private to the command for the real run. A testnet listens only on this machine."
+    "--private", help="Add --private to the command for the real run. A testnet itself is always private."
 )
 _KEEP = typer.Option("--keep", help="Keep the nodes running after the final report.")
 _FRESH = typer.Option("--fresh", help="Delete an earlier testnet in the folder instead of resuming it.")

@@ -189,6 +189,6 @@ def _real_run(options: UpOptions, new_run: NewRunOptions) -> str:
         ("--columns", options.columns),
         ("--device", options.device),
         ("--public", options.public),
-        ("--private", options.private or new_run.one_byte),
+        ("--private", options.private),
     )
     return shell.join(["gossamer", "run", *job, *node])

@@ -76,6 +76,10 @@ class SwarmKeyMismatch(PeerUnreachable):
     """One side is in a private swarm, and the other has a different swarm key or none."""
 
 
+class InviteExpired(SwarmKeyMismatch):
+    """By the clock of the member that was dialled, the newcomer's invite is no longer valid."""
+
+
 class NotAllowed(PeerUnreachable):
     """The peer closed the connection after learning our id, probably because of its allow-list."""
 

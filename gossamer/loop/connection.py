@@ -85,6 +85,7 @@ class NodeConnection:
         """True once the node is gone for good."""
         self._based_on = b""
         self._was_dismissed = False
+        self._has_lonely_steps = False
         self._restarts_s: deque[float] = deque(maxlen=RESTARTS_MAX)
         self._times = StepTimes()
         self._is_urgent = self._is_leaving = False
@@ -162,6 +163,7 @@ class NodeConnection:
             log.info("the node is back")
         except GossamerError as error:
             self.close()
+            self._has_lonely_steps = True
             self._warn(f"training continues alone, and nothing is merged any more: {describe(error)}")
 
     # --- training -----------------------------------------------------------------------------------------------------
@@ -283,12 +285,20 @@ class NodeConnection:
             self.abandon()
             return
         self.close()
+        self.keep_lonely_steps(back_up)
         if resume is not None and resume.failure is not None:
             if isinstance(error := resume.failure.as_error(), protocol.OthersContinue):
                 back_up(error)
             self._warn(describe(error))
         if resume is not None and resume.is_node_stopping:
             self._launcher.wait_stopped()
+
+    def keep_lonely_steps(self, back_up: Callable[[GossamerError], object]) -> None:
+        """Have ``back_up`` save the weights of a program that has gone on without its node."""
+        if self._has_lonely_steps:
+            self._has_lonely_steps = False
+            back_up(error := GossamerError("the run lacks this program's last steps", why="its node is gone"))
+            self._warn(describe(error))
 
     def abandon(self) -> None:
         """Hand the weights to the node, which merges them, and leave at once."""

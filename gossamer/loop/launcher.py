@@ -28,6 +28,8 @@ from gossamer.node.runs.past_runs import past_run, past_runs
 from gossamer.node.status import NodeStatus
 from gossamer.node.trainer.protocol import News
 from gossamer.p2p.identity.invite import Invite
+from gossamer.p2p.identity.swarm_key import SwarmKey
+from gossamer.training.spec.defaults import for_strangers
 from gossamer.training.spec.run_spec import NAME_PATTERN, RunSpec, canonical_bytes, parse_run_spec, run_id
 
 FOR_PROGRAM = "--for-program"
@@ -51,7 +53,7 @@ class NodeLauncher:
         home: str | os.PathLike[str] | None,
         settings: Mapping[str, object],
         *,
-        private: bool,
+        private: bool | None,
     ) -> None:
         self.home = Home.locate(None if home is None else Path(home), os.environ)
         self._home_option = [] if home is None else ["--home", str(self.home.data_folder)]
@@ -63,6 +65,7 @@ class NodeLauncher:
             if value is not None
         }
         loaded = load_config(self.home.config_file, self._environment)
+        self._config = loaded.config
         self.wait_for = loaded.config.wait_for
         self._has_default_port = loaded.may_change_port
         self.log_file = self.home.logs_folder / "node.log"
@@ -98,8 +101,12 @@ class NodeLauncher:
 
     def create_run(self, new_spec: Callable[[str], RunSpec]) -> RunSpec:
         spec = new_spec(self._where)
+        if self._config.public:
+            spec = for_strangers(spec)
         self.run = run_id(spec)
         self.home.create()
+        if self._private is not False and not self._config.public:
+            SwarmKey.generate().store(self.home.swarm_key_file(self.run))
         with self.home.translate_errors():
             self.run_folder.mkdir(mode=0o700, exist_ok=True)
             (self.run_folder / SPEC_FILE).write_bytes(canonical_bytes(spec))
@@ -108,6 +115,12 @@ class NodeLauncher:
     @property
     def run_folder(self) -> Path:
         return self.home.run_folder(self.run)
+
+    @property
+    def is_open_unasked(self) -> bool:
+        """Whether anyone may join a named run, although the program has not asked for that."""
+        has_chosen = self._private is False or self._config.public or self._config.allow
+        return self.is_named and not (has_chosen or self.home.swarm_key_file(self.run).exists())
 
     def stored_spec(self) -> RunSpec | None:
         return past.spec if (past := past_run(self.home, self.run)) else None

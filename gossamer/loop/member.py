@@ -276,6 +276,7 @@ class Member:
             with contextlib.closing(self._connection):
                 self._save_progress()
                 if not self._weights.is_sharded:
+                    self._connection.keep_lonely_steps(self._back_up)
                     self._connection.abandon()
 
     def news(self) -> News:

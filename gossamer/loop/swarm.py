@@ -80,7 +80,8 @@ class Swarm:
             members that all have the same data.
         home: The folder for the node's identity, weights and log. By default, the one that the `gossamer` command
             uses. Each member needs its own.
-        private: In a new run, admit only peers that have the key in its invite.
+        private: A new run admits only those whom a member invites. If false, anyone who reaches a member can join it.
+            If true, a stored run that is open is closed too, and its other members need a new invite.
         merge_every: In a new run, the fewest steps between two merges. Merges are further apart if the members'
             connections require it.
         local: Shell patterns for the names of tensors that stay this member's own, such as `"teacher.*"`. They are
@@ -109,7 +110,7 @@ class Swarm:
         steps: int | None = None,
         slowdown_max: float = 10,
         home: str | os.PathLike[str] | None = None,
-        private: bool = False,
+        private: bool | None = None,
         merge_every: int = 2,
         local: str | Sequence[str] = (),
         compare: Mapping[str, object] | None = None,
@@ -203,6 +204,11 @@ class Swarm:
         return self
 
     def _announce_start(self) -> None:
+        if self._launcher.is_open_unasked:
+            log.warning(
+                "this run is open: anyone who reaches its node can join, and gets the model."
+                " To close it, pass private=True, and send the other members a new invite"
+            )
         if self._launcher.is_named and self.step:
             log.info("resuming this home's run of that name, with its weights. To start over, use a new name")
         elif self.step:
@@ -308,7 +314,7 @@ class Swarm:
         }
 
     def invite(self) -> str:
-        """Return the line that others pass as `where`. A private run's invite contains its key."""
+        """Return the line that others pass as `where`. For seven days, it admits anyone who reads it."""
         with as_swarm_error(self._launcher.adapt_commands):
             return str(self._ask_invite()["invite"])
 

@@ -20,14 +20,14 @@ import trio
 from blake3 import blake3
 
 from gossamer.common.background import open_service_nursery
-from gossamer.common.errors import GossamerError, SwarmKeyError
+from gossamer.common.errors import GossamerError
 from gossamer.common.formatting import pluralize
 from gossamer.common.limits import Limits
-from gossamer.common.system import shell
 from gossamer.gossip.discovery.address_book import AddressBook, check_address
 from gossamer.gossip.discovery.own_addresses import OwnAddresses
 from gossamer.gossip.discovery.public.relay_watch import RelayWatch
 from gossamer.gossip.discovery.public.relays import PublicRelays, relays_in
+from gossamer.node.daemon.access import check_may_be_listed, check_unlisted, load_swarm_key
 from gossamer.node.daemon.control.socket import serve_control
 from gossamer.node.daemon.dashboard.local_node import LocalNodeSource
 from gossamer.node.daemon.dashboard.server import serve_dashboard
@@ -113,6 +113,8 @@ class DaemonContext:
     @property
     def about(self) -> str:
         """The description in the swarm's advert; empty if the swarm is not advertised."""
+        if self.swarm_key is not None:
+            return ""
         return self.config.advertise or (PUBLIC_ABOUT if self.listed else "")
 
 
@@ -133,9 +135,13 @@ async def open_daemon_context(
         identity = Identity.load(home.identity_file)
         for address in (*config.announce, *filter(parse_relay, config.listen)):  # These are sent to peers.
             check_address(address, chars_max=limits.address_chars_max)
-        swarm_key = _swarm_key(home.swarm_key_file(run))
+        key_file = home.swarm_key_file(run)
+        startup.swarm_key = None if start.ticket else load_swarm_key(key_file)
+        startup.ticket, credential = start.ticket, start.ticket or startup.swarm_key
+        if credential is not None:
+            check_unlisted(key_file, config)
         allowed = frozenset(map(PeerId, config.allow))
-        _log_access_rules(home.swarm_key_file(run) if swarm_key else None, allowed)
+        _log_access_rules(key_file if credential else None, allowed)
         state = LocalDisk(home.state_folder)
         ports = await ChosenPorts.load(state, config.listen, may_change_port=start.may_change_port)
         async with (
@@ -144,7 +150,9 @@ async def open_daemon_context(
                 listen=ports.listen,
                 announce=config.announce,
                 limits=limits,
-                swarm_key=swarm_key,
+                swarm_key=credential,
+                wall_time_s=wall_time_s,
+                on_admitted=partial(_keep_key, key_file, startup),
                 allowed=allowed,
                 relay_config=_relay_terms(config),
                 preferred_ports=ports.preferred,
@@ -154,7 +162,7 @@ async def open_daemon_context(
         ):
             services.start_soon(settings.run)
             await ports.save(state, transport.listening)
-            startup.peer, startup.run_id, startup.swarm_key = identity.peer, run, swarm_key
+            startup.peer, startup.run_id = identity.peer, run
             startup.transport, startup.spec, startup.bootstrap = transport, spec, bootstrap
             # A user who sets ``announce`` wants no other address guessed.
             addresses = OwnAddresses(transport, () if config.announce else transport.listening)
@@ -192,13 +200,9 @@ async def open_daemon_context(
             if config.metrics_listen is not None:
                 metrics = await sockets.enter_async_context(await listen_for_metrics(config.metrics_listen))
             found = None
-            if config.lan:
-                search = LanSearch(
-                    run=run, peer=identity.peer, listening=transport.listening, swarm_key=swarm_key
-                )
-                services.start_soon(search.run)
-                found = search.discovered
-            if spec is None:
+            if config.lan and not start.ticket:  # Announcements are hidden under the swarm key.
+                found = _start_lan_search(services, run, transport, startup.swarm_key)
+            if spec is None and not start.ticket:  # Only a member can exchange a ticket for the key.
                 spec = await _stored_spec(home, run)
             if spec is None:
                 newcomer = SpecFetcher(
@@ -208,13 +212,16 @@ async def open_daemon_context(
                 data, spec_source = await newcomer.fetch_spec(
                     [*bootstrap, *known],
                     found,
-                    dht=config.dht and swarm_key is None,
+                    dht=config.dht and credential is None,
                     waits_for_seat=start.waits_for_seat,
                 )
                 spec, bootstrap = spec_from_bytes(data), list(dict.fromkeys([*bootstrap, spec_source]))
+            if config.lan and found is None:
+                found = _start_lan_search(services, run, transport, startup.swarm_key)
             # Until now only addresses that the user gave, or that lead to the run they named, were dialled.
             transport.relay_access.may_contact = relays.may_contact
             check_startable(spec)
+            check_may_be_listed(spec, config)
             check_spec(spec)
             startup.spec = spec
             _announce_run(spec)
@@ -231,7 +238,7 @@ async def open_daemon_context(
                     disk=disk,
                     bootstrap=bootstrap,
                     allowed=allowed,
-                    swarm_key=swarm_key,
+                    swarm_key=startup.swarm_key,
                     lan_peers=found,
                     addresses=addresses,
                     relays=relays,
@@ -239,6 +246,20 @@ async def open_daemon_context(
                     metrics=metrics,
                     startup=startup,
                 )
+
+
+def _keep_key(file: Path, startup: Startup, key: SwarmKey) -> None:
+    """Store the key that a member has sent, so that this node never needs an invite again."""
+    key.store(file)
+    startup.swarm_key, startup.ticket = load_swarm_key(file), None
+
+
+def _start_lan_search(
+    services: trio.Nursery, run: bytes, transport: Libp2pTransport, swarm_key: SwarmKey | None
+) -> LanPeers:
+    search = LanSearch(run=run, peer=transport.local.peer, listening=transport.listening, swarm_key=swarm_key)
+    services.start_soon(search.run)
+    return search.discovered
 
 
 def _announce_run(spec: RunSpec) -> None:
@@ -271,24 +292,6 @@ def _as_last_run(home: Home, run: bytes) -> Iterator[None]:
                     fix="to try the new one again, repeat the whole command",
                 )
         raise
-
-
-def _swarm_key(file: Path) -> SwarmKey | None:
-    """Load a private swarm's key. Raises SwarmKeyError if it is missing, because the swarm would then be open."""
-    key, mark = SwarmKey.load(file), file.with_name("private")
-    if key is not None:
-        with contextlib.suppress(OSError):  # A full disk should not prevent startup.
-            mark.touch(mode=0o600)
-    elif mark.exists():
-        raise SwarmKeyError(
-            f"{file} is missing",
-            why="this swarm is private, and running without its key would let any peer connect",
-            fix=[
-                "restore it from a backup, or join again: gossamer join 'INVITE'",
-                f"or open the swarm: {shell.remove_file(mark)}",
-            ],
-        )
-    return key
 
 
 async def run_with_status(home: Home, name: str, spec: RunSpec, work: Callable[[], Awaitable[T]]) -> T | None:

@@ -10,6 +10,7 @@ from gossamer.node.home.config import NodeConfig
 from gossamer.node.home.config_file import LoadedConfig
 from gossamer.node.home.folder import Home
 from gossamer.node.runs.run_options import RunOptions
+from gossamer.p2p.identity.swarm_key import Ticket
 from gossamer.training.spec.run_spec import RunSpec, run_id
 
 if TYPE_CHECKING:
@@ -30,6 +31,8 @@ class NodeStart:
     """The settings without any options, as they were read for ``config``."""
     bootstrap: Sequence[str] = ()
     """Multiaddrs of Gossamer peers, which end in ``/p2p/<peer id>``."""
+    ticket: Ticket | None = None
+    """The invite's ticket, if the home lacks the key of that private swarm."""
     public_bootstrap: Sequence[str] = ()
     """Nodes of libp2p's public DHT, for finding relays and listing the run."""
     may_change_port: bool = False

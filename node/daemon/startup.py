@@ -28,7 +28,7 @@ from gossamer.node.daemon.monitoring.activity import ACTIVITY
 from gossamer.node.history.run_history import RunHistory
 from gossamer.node.params import Params
 from gossamer.node.status import EMPTY_STATUS, NodeStatus
-from gossamer.p2p.identity.swarm_key import SwarmKey
+from gossamer.p2p.identity.swarm_key import SwarmKey, Ticket
 from gossamer.p2p.transport import PeerId, Transport
 from gossamer.training.spec.models import describe_model
 from gossamer.training.spec.run_spec import RunSpec
@@ -43,6 +43,8 @@ class Startup:
         self.run_name = ""
         self.spec: RunSpec | None = None
         self.swarm_key: SwarmKey | None = None
+        self.ticket: Ticket | None = None
+        """Set until a member has exchanged it for the swarm key."""
         self.transport: Transport | None = None
         self.bootstrap: Sequence[str] = ()
         self.own_addresses: OwnAddresses | None = None
@@ -95,7 +97,7 @@ class Startup:
             run_id=self.run_id.hex(),
             run_name=self.run_name if spec is None else spec.name,
             model="" if spec is None else describe_model(spec.model),
-            private=self.swarm_key is not None,
+            private=bool(self.swarm_key or self.ticket),
             phase="starting",
             doing=ACTIVITY.text or "loading the model",
             problem=problem,
@@ -119,8 +121,8 @@ class Startup:
         return {"settled": True}
 
     async def invite(self, request: MakeInvite) -> dict[str, Any]:
-        """Return an invite, usable once this node is up. Raises NoDaemon if no address is known yet."""
-        if not self.known_addresses():
+        """Return an invite, usable once this node is up. Raises NoDaemon until it has an address and any key."""
+        if self.ticket or not self.known_addresses():
             raise _not_yet()
         return make_invite(self, request, self._wall_time_s)
 

@@ -143,7 +143,7 @@ class NodeConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
         str,
         _about(
             "One-sentence description of the swarm. Setting it advertises the swarm to anyone who searches for"
-            " swarms. Not allowed in a private swarm.",
+            " swarms. It has no effect in a private swarm.",
             max_length=200,
         ),
     ] = ""

@@ -252,7 +252,7 @@ class Contact:
                 why="adverts are public, but peers cannot connect without the swarm key",
                 fix=[
                     "use invites instead: gossamer invite",
-                    "and remove --public, and the settings public and advertise in config.toml",
+                    "or start a run that anyone may join, with --public or --no-private",
                 ],
             )
 

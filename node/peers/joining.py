@@ -15,6 +15,8 @@ from gossamer.common.background import open_service_nursery
 from gossamer.common.errors import (
     CallRefused,
     GossamerError,
+    InviteError,
+    InviteExpired,
     NotAllowed,
     OtherRun,
     PeerUnreachable,
@@ -83,6 +85,8 @@ class SpecFetcher:
         """True if a peer failed for any reason other than belonging to another run."""
         self._connected = False
         """True if any peer answered, even if only to refuse the connection."""
+        self._is_expired = False
+        """True if a member has found that the invite has expired."""
         self._refused_by: list[PeerInfo] = []
         """The last member that has said that the swarm is full, if any."""
         self._member_stage = ""
@@ -98,7 +102,7 @@ class SpecFetcher:
     ) -> tuple[bytes, str]:
         """Return the spec's canonical bytes and the full address of the first peer that supplied them.
 
-        Raises OtherRun if all peers belong to another run, and otherwise PeerUnreachable or AddressError.
+        Raises OtherRun if all peers belong to another run, and otherwise InviteError, PeerUnreachable or AddressError.
         """
         infos = parse_bootstrap(bootstrap, self._limits)
         if infos and lan_peers is None and all(each.peer == self._transport.local.peer for each in infos):
@@ -118,6 +122,12 @@ class SpecFetcher:
                 why=f"a run has room for {self._limits.merging_members_max} members, because more would slow its merges"
                 " and add little",
                 fix=["wait for a seat: add --wait", "or look for another swarm: gossamer swarms"],
+            )
+        if self._answer is None and self._is_expired:
+            raise InviteError(
+                "the invite has expired",
+                why="; ".join(self._failures),
+                fix="ask for a new one; there: gossamer invite",
             )
         if self._answer is None and self._other_run_peers and not self._any_failed:
             raise OtherRun(
@@ -190,6 +200,7 @@ class SpecFetcher:
         except GossamerError as error:
             self._failures.append(f"{self._full_address(info)}: {error.what}")
             self._connected |= isinstance(error, SwarmKeyMismatch | NotAllowed)
+            self._is_expired |= isinstance(error, InviteExpired)
             if not isinstance(error, CallRefused) or error.code != "wrong-run":
                 self._any_failed = True
                 return

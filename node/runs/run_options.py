@@ -98,7 +98,11 @@ def options_in_force(
 
 
 def member_options(home: Home, run: bytes | None) -> RunOptions:
-    """Return the options of ``run`` that carry over to a continued run: all but the data. Raises ConfigError."""
+    """Return the options of ``run`` that carry over to a continued run, which is private. Raises ConfigError."""
+    return _options_apart_from_data(home, run).without("public")
+
+
+def _options_apart_from_data(home: Home, run: bytes | None) -> RunOptions:
     options = read_options(home, run).without("data_path", "columns")
     with contextlib.suppress(ConfigError):  # The node reports broken settings when it starts.
         in_force = options_in_force(options.settings, load_config(home.config_file, os.environ), {})
@@ -109,7 +113,7 @@ def member_options(home: Home, run: bytes | None) -> RunOptions:
 def dropped_options(home: Home, config: NodeConfig) -> RunOptions:
     """Return the member's options of the home's last start that ``config`` lacks."""
     try:
-        last = member_options(home, home.remembered_run()).settings
+        last = _options_apart_from_data(home, home.remembered_run()).settings
     except ConfigError:  # A damaged file must not prevent the start of another run.
         return RunOptions()
     return RunOptions(settings={key: each for key, each in last.items() if each.value != _plain(config, key)})

@@ -29,8 +29,6 @@ class Prepared:
 
     start: NodeStart
     superseded: PastRun | None
-    private_like: str | None
-    """The earlier run from which this one inherits its privacy."""
     has_new_key: bool
     trainer: TrainerProcess | None = None
     """A process that has already been started to resolve the spec."""
@@ -72,15 +70,10 @@ def _with_own_base(start: NodeStart, drawn: Path) -> NodeStart:
 
 def _settle(start: NodeStart, request: StartRequest) -> Prepared:
     home, spec = start.home, start.spec
-    superseded = private_like = None
+    superseded = None
     if spec is not None and not start.is_rendezvous:
         superseded = superseded_run(home, spec)
         copy_base_from_past_runs(home, spec)
-    if spec is not None and request.private is None and not (request.is_supervised or start.config.public):
-        private_like = privacy.private_predecessor(home, spec)
-    has_new_key = False
-    if request.private or private_like:
-        has_new_key = privacy.make_private(home, start.run_id)
-    elif request.private is False:
-        privacy.check_open(home, start.run_id)
-    return Prepared(start, superseded, private_like, has_new_key)
+    if request.key_file is not None:
+        privacy.copy_key(request.key_file, home, start.run_id)
+    return Prepared(start, superseded, privacy.settle_access(start, request.private))

@@ -1,32 +1,33 @@
-"""Decides whether a run is private, and stores its swarm key."""
+"""Decides whether a run is private, and with which key or ticket its node starts."""
 
 from __future__ import annotations
 
-import re
+from pathlib import Path
 from typing import Literal
 
-from gossamer.common.errors import GossamerError
-from gossamer.node.home.folder import Home
-from gossamer.node.runs.past_runs import past_run, past_runs
+from gossamer.common.errors import SwarmKeyError
+from gossamer.node.daemon.access import open_swarm
+from gossamer.node.daemon.node_start import NodeStart
+from gossamer.node.home.folder import SPEC_FILE, Home
 from gossamer.p2p.identity.invite import Invite
 from gossamer.p2p.identity.swarm_key import SwarmKey
-from gossamer.training.spec.run_spec import RunSpec, run_id
 
-KeyOutcome = Literal["new", "replaced", "same", "kept"]
-"""What became of the stored key. It is ``kept`` if the invite has none."""
+KeyOutcome = Literal["ticket", "new", "replaced", "same", "kept"]
+"""What becomes of the stored key. For a ``ticket``, a member sends one. It is ``kept`` if the invite is open."""
 
 
-def private_predecessor(home: Home, spec: RunSpec) -> str | None:
-    """Return the name of the private run, if any, whose place ``spec`` takes as an edited or continued spec does."""
+def settle_access(start: NodeStart, private: bool | None) -> bool:
+    """Make a new run private, unless its founder has chosen otherwise. Return whether a key was created.
 
-    def stem(name: str) -> str:
-        return re.sub(r"-\d+$", "", name)  # --model numbers its runs.
-
-    if past_run(home, run_id(spec)) is not None:
-        return None
-    namesakes = [past for past in past_runs(home) if stem(past.spec.name) == stem(spec.name)]
-    replaced = [past for past in namesakes if past.id == home.remembered_run()] or namesakes
-    return next((past.spec.name for past in replaced if home.swarm_key_file(past.id).exists()), None)
+    A stored run keeps what it has, because its other members could not connect otherwise. Raises GossamerError.
+    """
+    home, run = start.home, start.run_id
+    if private is False:
+        with home.translate_errors():
+            open_swarm(home.swarm_key_file(run))
+        return False
+    is_new = start.spec is not None and not (home.run_folder(run) / SPEC_FILE).exists()
+    return bool(private or (is_new and not start.config.public)) and make_private(home, run)
 
 
 def make_private(home: Home, run: bytes) -> bool:
@@ -39,25 +40,25 @@ def make_private(home: Home, run: bytes) -> bool:
     return True
 
 
-def check_open(home: Home, run: bytes) -> None:
-    file = home.swarm_key_file(run)
-    if file.exists():
-        raise GossamerError(
-            "this run is already private",
-            why="its other members connect only with the swarm key",
-            fix=["leave out --no-private", f"or, on every member, move away {file}"],
-        )
+def copy_key(source: Path, home: Home, run: bytes) -> None:
+    """Give ``run`` the key in the file ``source``. Raises SwarmKeyError."""
+    if (key := SwarmKey.load(source)) is None:
+        raise SwarmKeyError(f"{source} is missing")
+    with home.lock():
+        key.store(home.swarm_key_file(run))
 
 
-def store_invited_key(home: Home, invite: Invite) -> KeyOutcome | None:
-    """Store the swarm key of ``invite``. Return None for an open swarm."""
+def accept_invite(home: Home, invite: Invite) -> KeyOutcome | None:
+    """Compare ``invite`` with the stored key, and store a key that it contains. Return None for an open swarm."""
     file = home.swarm_key_file(invite.run)
     with home.lock():
         stored = SwarmKey.load(file)
-        if invite.swarm_key is None:
-            # Never fall back to an open swarm: the invite may have lost its key in transit.
+        if invite.credential is None:
+            # Never fall back to an open swarm: anyone can write an invite.
             return None if stored is None else "kept"
-        if stored == invite.swarm_key:
+        if stored is not None and invite.credential in (stored, stored.ticket(invite.expires_unix_s)):
             return "same"
+        if invite.swarm_key is None:
+            return "ticket"
         invite.swarm_key.store(file)
     return "new" if stored is None else "replaced"

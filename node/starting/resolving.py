@@ -5,15 +5,17 @@ from __future__ import annotations
 import os
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
+from pathlib import Path
 
 import msgspec
 
 from gossamer.common.errors import GossamerError, UsageError
+from gossamer.node.daemon.access import check_may_be_listed
 from gossamer.node.daemon.node_start import NodeStart, StartedBy
 from gossamer.node.home.config import NodeConfig
 from gossamer.node.home.config_file import load_config
 from gossamer.node.home.folder import Home
-from gossamer.node.runs.past_runs import continued_run
+from gossamer.node.runs.past_runs import continued_run, past_run
 from gossamer.node.runs.run_options import (
     RunOptions,
     dropped_options,
@@ -36,6 +38,8 @@ class StartRequest:
     """The values that override config.toml. None stands for an option that was not given."""
     bootstrap: Sequence[str]
     private: bool | None
+    key_file: Path | None = None
+    """The swarm key that a testnet gives to all of its nodes."""
     linger: bool
     is_rendezvous: bool
     started_by: StartedBy
@@ -48,7 +52,9 @@ class StartRequest:
         if self.settings.get("hours") and not config.train:
             raise UsageError("--hours has no effect, because this node is set to --no-train: add --train")
         if self.private and config.public:
-            raise UsageError("a swarm cannot be both private and public: leave out --private or --public")
+            raise UsageError(
+                "a swarm cannot be both private and public: leave out --private, or pass --no-public"
+            )
         return config
 
 
@@ -71,6 +77,7 @@ def resolve_start(home: Home, target: Target, request: StartRequest) -> NodeStar
     spec_file = remembered.spec_file
     match target:
         case FromSpec():
+            check_may_be_listed(target.spec, config)
             run, spec_file = _run_of(target, request, config), run_id(target.spec).hex()
             if target.model is not None:  # The setting may name the model of another run.
                 config = msgspec.structs.replace(config, base_path=None)
@@ -97,9 +104,9 @@ def resolve_start(home: Home, target: Target, request: StartRequest) -> NodeStar
 
 
 def _remembered_options(home: Home, target: Target, request: StartRequest) -> RunOptions:
-    if request.is_supervised or isinstance(target, Join):
+    if request.is_supervised:
         return RunOptions()
-    if isinstance(target, Resume):
+    if isinstance(target, Resume | Join):
         options = read_options(home, target.run)
     else:
         options = read_options(home, target.earlier)
@@ -110,8 +117,8 @@ def _remembered_options(home: Home, target: Target, request: StartRequest) -> Ru
 
 def _dropped_options(home: Home, target: Target, request: StartRequest, config: NodeConfig) -> RunOptions:
     """An invite or a new spec may replace the last run, so the user should know which options it leaves behind."""
-    is_new = isinstance(target, Join) or (isinstance(target, FromSpec) and target.earlier is None)
-    if request.is_supervised or not is_new:
+    stored = target.earlier if isinstance(target, FromSpec) else target.run
+    if request.is_supervised or isinstance(target, Resume) or past_run(home, stored):
         return RunOptions()
     dropped = dropped_options(home, config)
     return dropped.without("public") if request.private else dropped

@@ -18,6 +18,7 @@ from gossamer.common.cbor import WireMessage, encode
 from gossamer.common.errors import AdvertError
 from gossamer.common.user_text import decode_lines, normalize_typography
 from gossamer.p2p.identity.keys import Identity, Signer
+from gossamer.p2p.identity.swarm_key import UNIX_S_MAX
 from gossamer.p2p.transport import PeerId
 
 PURPOSE = "advert"
@@ -25,7 +26,6 @@ LIST_BYTES_MAX = 1 << 20
 ADVERTS_MAX = 1000
 ADDRESSES_MAX = 8
 ABOUT_CHARS_MAX = 200
-EXPIRES_UNIX_S_MAX = 1 << 36  # Keeps the displayed year within four digits.
 _VERIFIER = Identity.generate()
 
 CHOICES_MAX = 3
@@ -46,7 +46,7 @@ class AdvertClaim(WireMessage, frozen=True, tag="Claim"):
     run: RunId
     parameters: Annotated[int, Meta(ge=0, le=2**53)]
     addresses: Annotated[list[FullAddress], Meta(min_length=1, max_length=ADDRESSES_MAX)]
-    expires_unix_s: Annotated[int, Meta(ge=0, le=EXPIRES_UNIX_S_MAX)]
+    expires_unix_s: Annotated[int, Meta(ge=0, le=UNIX_S_MAX)]
 
 
 class Advert(msgspec.Struct, frozen=True, forbid_unknown_fields=True):

@@ -18,14 +18,13 @@ from dataclasses import dataclass
 from urllib.parse import quote, unquote
 
 from gossamer.common.errors import InviteError
-from gossamer.p2p.identity.swarm_key import SwarmKey
+from gossamer.p2p.identity.swarm_key import UNIX_S_MAX, SwarmKey, Ticket
 
 SCHEME = "gossamer:join/"
 VERSION = "1"
 RUN_ID_BYTES = 32
 PEERS_MAX = 8
 INVITE_CHARS_MAX = 1024
-EXPIRES_UNIX_S_MAX = 1 << 36  # Keeps the displayed year within four digits.
 
 TEXT_CHARS_MAX = 1 << 16
 """Maximum length of the text, such as an email, that is searched for an invite."""
@@ -52,7 +51,9 @@ class Invite:
     addresses: tuple[str, ...]
     """Between 1 and PEERS_MAX bootstrap multiaddrs, each ending in ``/p2p/<peer id>``, best first."""
     swarm_key: SwarmKey | None = None
-    """The key of a private swarm. Anyone who reads the invite can keep using the key after the invite expires."""
+    """The permanent key of a private swarm, which only invites of versions before 0.7.0 contain."""
+    ticket: Ticket | None = None
+    """The right to enter a private swarm. It expires with the invite."""
     expires_unix_s: int | None = None
 
     def __post_init__(self) -> None:
@@ -65,10 +66,17 @@ class Invite:
                 raise ValueError(
                     f"{address!r} is not a full address like /ip4/192.0.2.7/tcp/4100/p2p/12D3..."
                 )
-        if self.expires_unix_s is not None and not 0 <= self.expires_unix_s <= EXPIRES_UNIX_S_MAX:
+        if self.expires_unix_s is not None and not 0 <= self.expires_unix_s <= UNIX_S_MAX:
             raise ValueError("its expiry time is out of range")
+        if self.ticket is not None and (self.swarm_key or self.ticket.expires_unix_s != self.expires_unix_s):
+            raise ValueError("its ticket does not match its other fields")
         if len(self._line(1)) > INVITE_CHARS_MAX:
             raise ValueError(f"{self.addresses[0]!r} is too long for an invite")
+
+    @property
+    def credential(self) -> SwarmKey | Ticket | None:
+        """What a newcomer proves in the handshake; None for an open swarm."""
+        return self.ticket or self.swarm_key
 
     def format(self) -> str:
         """Return the invite as a line of at most INVITE_CHARS_MAX characters, dropping the last peers if necessary."""
@@ -79,6 +87,8 @@ class Invite:
         fields = [f"peer={quote(address, safe='/:.-_~')}" for address in self.addresses[:peers]]
         if self.swarm_key is not None:
             fields.append(f"secret={self.swarm_key.text}")
+        if self.ticket is not None:
+            fields.append(f"ticket={self.ticket.text}")
         if self.expires_unix_s is not None:
             fields.append(f"expires={self.expires_unix_s}")
         run = base64.b32encode(self.run).decode().rstrip("=").lower()
@@ -87,7 +97,10 @@ class Invite:
 
     @classmethod
     def parse(cls, text: str, now_unix_s: float) -> Invite:
-        """Parse an invite that may be wrapped, quoted or surrounded by other text. Raises InviteError."""
+        """Parse an invite that may be wrapped, quoted or surrounded by other text. Raises InviteError.
+
+        ``now_unix_s`` does not apply to a ticket, whose time the members check.
+        """
         line = find_invite(text)
         if line is None:
             raise _diagnose(text)
@@ -99,7 +112,7 @@ class Invite:
             invite = cls._from_body(SCHEME + checked["rest"])
         except ValueError as error:
             raise _error(f"the invite is not valid: {error}") from error
-        if invite.expires_unix_s is not None and now_unix_s >= invite.expires_unix_s:
+        if not invite.ticket and invite.expires_unix_s is not None and now_unix_s >= invite.expires_unix_s:
             raise InviteError(
                 f"the invite expired on {utc_text(invite.expires_unix_s)}; the time is now {utc_text(int(now_unix_s))}",
                 why="it was created with an expiry time",
@@ -117,15 +130,17 @@ class Invite:
         for field in query.split("&"):
             name, _, value = field.partition("=")
             fields.setdefault(name, []).append(unquote(value))
-        if not fields.keys() <= {"peer", "secret", "expires"}:
+        if not fields.keys() <= {"peer", "secret", "ticket", "expires"}:
             raise ValueError("it has a field that this version does not know")
         (secret,) = fields.get("secret", [None])
-        (expires,) = fields.get("expires", [None])
+        (ticket,) = fields.get("ticket", [None])
+        (expires,) = map(int, fields["expires"]) if "expires" in fields else [None]
         invite = cls(
             run=base64.b32decode(run.upper() + "=" * (-len(run) % 8)),
             addresses=tuple(fields.get("peer", ())),
             swarm_key=None if secret is None else SwarmKey.from_text(secret),
-            expires_unix_s=None if expires is None else int(expires),
+            ticket=None if ticket is None else Ticket.from_text(ticket, expires),
+            expires_unix_s=expires,
         )
         if not invite.format().startswith(body + "&"):
             raise ValueError("it is not in the form that this version writes")

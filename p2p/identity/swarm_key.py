@@ -1,4 +1,4 @@
-"""The pre-shared key of a private swarm: 32 secret bytes that only its members hold.
+"""The pre-shared key of a private swarm, which only its members hold, and the tickets with which newcomers get it.
 
 The key is never printed or logged. A separate key is derived for each use, so that one use cannot be turned
 against another. It is always random, never a passphrase, because the handshake would allow an offline
@@ -23,6 +23,10 @@ from gossamer.common.user_text import decode_lines
 
 KEY_BYTES = 32
 TEXT_CHARS = 52  # In unpadded base32.
+UNIX_S_MAX = 1 << 36  # Keeps the displayed year within four digits.
+EXPIRY_BYTES = 8
+TICKET_USE = "gossamer 2027-01-05 private swarm tickets"
+_NEVER = b"\xff" * EXPIRY_BYTES
 
 _FILE = "/key/swarm/psk/1.0.0/\n/base16/\n{}\n"
 _FILE_PATTERN = re.compile(_FILE.format(r"(?P<key>[0-9a-fA-F]{64})").removesuffix("\n") + r"\s*")
@@ -78,17 +82,54 @@ class SwarmKey:
     @classmethod
     def from_text(cls, text: str) -> SwarmKey:
         """Parse a key. Raises ValueError unless ``text`` is exactly what the ``text`` property produces."""
-        if len(text) != TEXT_CHARS:
-            raise ValueError(f"a swarm key has {TEXT_CHARS} characters")
-        key = cls(base64.b32decode(text.upper() + "=" * (-len(text) % 8)))
-        if key.text != text:
-            raise ValueError("a swarm key is lower-case base32")
-        return key
+        return cls(_from_text(text))
 
     @property
     def text(self) -> str:
-        """The key as it appears in an invite: lower-case base32 without padding."""
-        return base64.b32encode(self.secret).decode().rstrip("=").lower()
+        return _as_text(self.secret)
 
     def derive(self, use: str) -> bytes:
         return blake3(self.secret, derive_key_context=use).digest()
+
+    def ticket(self, expires_unix_s: int | None) -> Ticket:
+        secret = blake3(expiry_to_bytes(expires_unix_s), key=self.derive(TICKET_USE)).digest()
+        return Ticket(secret, expires_unix_s)
+
+
+@dataclass(frozen=True, slots=True)
+class Ticket:
+    """Proves a right to enter a private swarm until a time. It yields neither the key nor a ticket for another time."""
+
+    secret: bytes = field(repr=False)
+    expires_unix_s: int | None
+
+    @classmethod
+    def from_text(cls, text: str, expires_unix_s: int | None) -> Ticket:
+        """Parse a ticket. Raises ValueError unless ``text`` is exactly what the ``text`` property produces."""
+        return cls(_from_text(text), expires_unix_s)
+
+    @property
+    def text(self) -> str:
+        return _as_text(self.secret)
+
+
+def expiry_to_bytes(expires_unix_s: int | None) -> bytes:
+    return _NEVER if expires_unix_s is None else expires_unix_s.to_bytes(EXPIRY_BYTES, "big")
+
+
+def expiry_from_bytes(data: bytes) -> int | None:
+    return None if data == _NEVER else int.from_bytes(data, "big")
+
+
+def _as_text(secret: bytes) -> str:
+    """Return ``secret`` as it appears in an invite: lower-case base32 without padding."""
+    return base64.b32encode(secret).decode().rstrip("=").lower()
+
+
+def _from_text(text: str) -> bytes:
+    if len(text) != TEXT_CHARS:
+        raise ValueError(f"a swarm key or a ticket has {TEXT_CHARS} characters")
+    secret = base64.b32decode(text.upper() + "=" * (-len(text) % 8))
+    if _as_text(secret) != text:
+        raise ValueError("a swarm key or a ticket is lower-case base32")
+    return secret

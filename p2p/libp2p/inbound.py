@@ -69,7 +69,7 @@ class InboundUpgrader:
         self._handshakes[source] += 1
         try:
             with trio.fail_after(self._limits.dial_timeout_s):
-                secure, peer = await self._handshake.answer(stream)
+                secure, peer = await self._handshake.answer(stream, self._gater.allows)
                 if peer == self._prober.own:
                     self._prober.handle_own_key(origin)
                     return None

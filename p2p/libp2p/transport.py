@@ -20,7 +20,7 @@ from gossamer.common.limits import DEFAULT_LIMITS, Limits
 from gossamer.p2p.connection_gater import ConnectionGater
 from gossamer.p2p.flow import FlowStream
 from gossamer.p2p.identity.keys import Identity
-from gossamer.p2p.identity.swarm_key import SwarmKey
+from gossamer.p2p.identity.swarm_key import SwarmKey, Ticket
 from gossamer.p2p.libp2p.circuit_limits import CircuitStream, budget_of
 from gossamer.p2p.libp2p.connections import Connection, ConnectionTable
 from gossamer.p2p.libp2p.inbound import InboundUpgrader, remote_endpoint
@@ -32,6 +32,7 @@ from gossamer.p2p.libp2p.relay.hole_punching import CircuitUpgrader, HolePuncher
 from gossamer.p2p.libp2p.relay.server import RelayConfig, RelayService
 from gossamer.p2p.libp2p.relay_access import RelayAccess, public_limits
 from gossamer.p2p.libp2p.relay_listening import listen_through, parse_relay
+from gossamer.p2p.libp2p.security.admission import Admission
 from gossamer.p2p.libp2p.security.foreign_handshake import ForeignHandshake
 from gossamer.p2p.libp2p.security.noise_handshake import NoiseHandshake
 from gossamer.p2p.libp2p.tcp.dialled_socket import DialledSocket
@@ -54,7 +55,9 @@ async def open_libp2p(
     listen: Sequence[str],
     announce: Sequence[str] = (),
     limits: Limits = DEFAULT_LIMITS,
-    swarm_key: SwarmKey | None = None,
+    swarm_key: SwarmKey | Ticket | None = None,
+    wall_time_s: Callable[[], float] | None = None,
+    on_admitted: Callable[[SwarmKey], None] = lambda key: None,
     allowed: Collection[PeerId] = (),
     relay_config: RelayConfig | None = None,
     preferred_ports: Mapping[str, Sequence[int]] | None = None,
@@ -64,7 +67,9 @@ async def open_libp2p(
     * ``listen``: multiaddrs such as ``/ip4/0.0.0.0/tcp/4100`` (port 0 picks a free port) or circuit addresses
       (see ``relay_listening``). If empty, the transport only dials.
     * ``announce``: addresses to announce instead of those of the local interfaces, for a forwarded port.
-    * ``swarm_key``: if set, only peers with the same key can connect.
+    * ``swarm_key``: if set, only peers with the same key can connect. With a ticket, the first member that is
+      dialled sends the key, which is passed to ``on_admitted``.
+    * ``wall_time_s``: if set, newcomers can enter with a ticket that is valid by this clock.
     * ``allowed``: if not empty, only these peers can connect.
     * ``relay_config``: if set, the node acts as a relay once ``offer_relay(True)`` is called.
     * ``preferred_ports``: the ports to try first, for each address in ``listen`` with port 0.
@@ -82,7 +87,8 @@ async def open_libp2p(
         ]
         addresses = tuple(announce) or dialable_addresses(listeners)
         listening = tuple(multiaddr_of(*listener.socket.getsockname()[:2]) for listener in listeners)
-        handshake, gater = NoiseHandshake(identity, swarm_key), ConnectionGater(allowed)
+        admission = None if swarm_key is None else Admission(swarm_key, wall_time_s, on_admitted)
+        handshake, gater = NoiseHandshake(identity, admission), ConnectionGater(allowed)
         local = PeerInfo(identity.peer, addresses)
         transport = Libp2pTransport(local, listening, handshake, gater, limits, nursery, relay_config)
         public = public_transport(identity, limits, nursery, transport.meter)

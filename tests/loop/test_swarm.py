@@ -18,9 +18,12 @@ from torch import nn
 
 import gossamer
 from gossamer.cli.main import main
+from gossamer.loop.launcher import NodeLauncher
 from gossamer.node.daemon.control.socket import call
 from gossamer.node.home.folder import Home
-from gossamer.training.spec.defaults import custom_run
+from gossamer.training.spec.defaults import custom_run, is_for_strangers
+from gossamer.training.spec.models import CustomSpec
+from gossamer.training.spec.tensor_table import TensorEntry, pack_table
 from tests.loop.watching import LOOPBACK, WAIT_S, status, wait_until
 
 pytestmark = [pytest.mark.system, pytest.mark.usefixtures("preloaded")]
@@ -110,6 +113,20 @@ def test_alone_a_loop_trains_as_without_gossamer_through_interruptions_and_the_d
     torch.testing.assert_close(load_file(out), dict(loop.model.state_dict()), check_dtype=False)
 
 
+def test_a_new_run_is_open_only_on_request(homes, warnings):
+    with Loop(0).swarm("open", homes[0], private=False) as swarm:
+        assert (status(homes[0])["private"], warnings) == (False, [])
+        assert "&expires=" in swarm.invite()
+
+
+def test_a_public_run_has_the_rules_for_strangers(homes):
+    launcher = NodeLauncher("listed", homes[0], {"public": True}, private=None)
+    model = CustomSpec(tensors=pack_table([TensorEntry("weight", (4,), "weight", ())]), parameters=4)
+    spec = launcher.create_run(lambda name: custom_run(name, model, every_steps=2, seed=0))
+    assert is_for_strangers(spec)
+    assert not launcher.home.swarm_key_file(launcher.run).exists()
+
+
 @pytest.mark.parametrize("shards", [UNSET, 4], ids=["whole", "shards"])
 def test_two_members_end_with_the_same_weights(homes, monkeypatch, shards):
     def new_run(*arguments, **options):
@@ -118,7 +135,8 @@ def test_two_members_end_with_the_same_weights(homes, monkeypatch, shards):
 
     monkeypatch.setattr("gossamer.loop.member.custom_run", new_run)
     first, second, joined = Loop(1), Loop(2), threading.Event()
-    with first.swarm("pair", homes[0], private=True) as swarm, ThreadPoolExecutor(1) as pool:
+    with first.swarm("pair", homes[0]) as swarm, ThreadPoolExecutor(1) as pool:
+        assert status(homes[0])["private"]
         first.train(100)
         swarm.merge()
         merged, invite = copy.deepcopy(first), swarm.invite()
@@ -202,7 +220,10 @@ def test_mistakes_are_explained(homes, warnings):
         call(Home.at(home).control_socket, "stop")
         loop.train_until(lambda: warnings)
         loop.train(3)
-    assert warnings[-1].startswith(
+    assert warnings[-2].startswith(
         "training continues alone, and nothing is merged any more: the node was stopped"
     )
+    (backup,) = home.glob("runs/*/backups/*.safetensors")
+    assert str(backup) in warnings[-1]
+    assert torch.equal(load_file(backup)["3.weight"], loop.model[3].weight)
     assert Home.at(home).lock_holder() is None or status(home)["phase"] == "stopping"

@@ -39,6 +39,8 @@ SPEC = _TINY_RUN + f"recipe = {LATEST}\n"
 """The recipe of ``train new``. Members merge about once a second, and a node alone every ten seconds."""
 ON_REQUEST = SPEC.replace("every_steps = 20", "every_steps = 100_000")
 """No merge comes due during a test."""
+FOR_STRANGERS = SPEC + 'merge.replicas = 2\nmerge.newcomers = "earned"\n'
+"""It may be started with ``--public``."""
 EXCHANGING = _TINY_RUN.replace("layers = 1", "layers = 2") + "exchange.fragments = 2\n"
 """A spec without a recipe: gossip exchanges, and one plain average at the end."""
 

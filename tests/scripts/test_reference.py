@@ -30,6 +30,7 @@ HIDDEN = {
     "gossamer merge foretell",
     "gossamer testnet up --prepared",
     "gossamer run --parent",
+    "gossamer run --swarm-key",
     "gossamer run --for-program",
     "gossamer join --for-program",
 }

@@ -121,7 +121,7 @@ def make_invite(inviter: Inviter, request: MakeInvite, wall_time_s: Callable[[],
     line = Invite(
         run=inviter.run_id,
         addresses=tuple(addresses[: request.peers]),
-        swarm_key=inviter.swarm_key,
+        ticket=None if inviter.swarm_key is None else inviter.swarm_key.ticket(expires),
         expires_unix_s=expires,
     ).format()
     invited = Invite.parse(line, now_unix_s=0).addresses  # Only those that fit in the invite.

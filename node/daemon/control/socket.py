@@ -152,11 +152,13 @@ EXPIRES_S_MAX = 100 * 365 * 86400
 class MakeInvite(Params, frozen=True, omit_defaults=True):
     """``invite`` -> {invite, secret, expires_unix_s, audience, pending, network}: create an invite.
 
-    It contains up to ``peers`` addresses. ``secret`` is true if it contains a private swarm's key.
+    It contains up to ``peers`` addresses. ``secret`` is true if it admits to a private swarm. With an
+    ``expires_s`` of None, it never expires.
     """
 
     peers: Annotated[int, Meta(ge=1, le=8)] = 6
-    expires_s: Annotated[int, Meta(ge=1, le=EXPIRES_S_MAX)] | None = None
+    expires_s: Annotated[int, Meta(ge=1, le=EXPIRES_S_MAX)] | None = 7 * 86400
+    """The default leaves a person time to respond, and is about as long as a home keeps its IP address."""
     address: Annotated[str, Meta(max_length=256)] | None = None
     """A host, ``host:port`` or multiaddr at which the user says that this node can be reached."""
 

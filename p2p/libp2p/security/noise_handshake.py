@@ -2,7 +2,8 @@
 
 An open swarm uses libp2p's Noise XX. A private swarm uses Noise XXpsk0 (The Noise Protocol Framework, section
 9), so a peer without the swarm key receives only random bytes. The listener starts with a random challenge
-that both sides mix into the prologue, so that the first message cannot be replayed.
+that both sides mix into the prologue, so that the first message cannot be replayed. A newcomer uses its ticket
+in place of the key, and then receives the key (``admission``).
 
 All of py-libp2p's exceptions are translated here. The caller sets the deadline and decides which peers to admit.
 """
@@ -11,6 +12,7 @@ from __future__ import annotations
 
 import logging
 import secrets
+from collections.abc import Callable
 from typing import Any
 
 import trio
@@ -33,7 +35,8 @@ from gossamer.common.errors import (
     TransportError,
 )
 from gossamer.p2p.identity.keys import KEY_PREFIX, Identity, peer_id_of
-from gossamer.p2p.identity.swarm_key import SwarmKey
+from gossamer.p2p.identity.swarm_key import EXPIRY_BYTES, SwarmKey, Ticket, expiry_from_bytes, expiry_to_bytes
+from gossamer.p2p.libp2p.security.admission import Admission
 from gossamer.p2p.libp2p.security.noise_stream import LENGTH_BYTES, TAG_BYTES, BulkNoiseStream, NoiseStream
 from gossamer.p2p.libp2p.tcp.metered import Meter, MeteredStream
 from gossamer.p2p.streams import multistream
@@ -48,12 +51,20 @@ FIRST_MESSAGE_BYTES = 32 + TAG_BYTES
 """An ephemeral key, and the tag that proves possession of the swarm key."""
 MULTISTREAM_HEADER = b"\x13/multistream/1.0.0\n"
 """The first bytes that a listener in an open swarm sends. Shorter than a challenge."""
+KEY_REJECTED = (
+    "it rejected this node's swarm key, or is stopping. Whoever starts a spec gets a new key, so to train together,"
+    " use the other's invite: gossamer join 'INVITE'"
+)
+TICKET_REJECTED = (
+    "it rejected the invite: it is stopping, has another swarm key now, or needs an update; ask for a new invite;"
+    " there: gossamer invite"
+)
 
 
 class NoiseHandshake:
-    """Performs a node's handshakes: for a private swarm if ``swarm_key`` is set, otherwise for an open one."""
+    """Performs a node's handshakes: for a private swarm if ``admission`` is set, otherwise for an open one."""
 
-    def __init__(self, identity: Identity, swarm_key: SwarmKey | None) -> None:
+    def __init__(self, identity: Identity, admission: Admission | None) -> None:
         _quiet_library()
         keys = create_new_key_pair(identity.private_seed)
         self._keys = (
@@ -61,22 +72,22 @@ class NoiseHandshake:
             keys.private_key,
             create_new_noise_key_pair().private_key,
         )
-        self._psk = None if swarm_key is None else swarm_key.derive(KEY_USE)
+        self._admission = admission
 
     async def dial(self, socket: trio.abc.Stream, peer: PeerId) -> NoiseStream:
         """Authenticate ``peer``, then prove our id. Raises SwarmKeyMismatch, TransportError or MalformedMessage."""
+        credential = None if self._admission is None else self._admission.credential
         pattern = await (
-            self._propose(socket) if self._psk is None else self._receive_challenge(socket, self._psk)
+            self._propose(socket) if credential is None else self._receive_challenge(socket, credential)
         )
         raw = RawConnection(TrioTCPStream(socket), initiator=True)
         try:
             secure: Any = await pattern.handshake_outbound(raw, ID.from_base58(peer))
         except IOException as error:
-            if self._psk is None:
+            if credential is None:
                 raise _failed(error) from error
             raise SwarmKeyMismatch(
-                "it rejected this node's swarm key, or is stopping; if the key has changed, join with a new invite:"
-                " gossamer join 'INVITE'"
+                TICKET_REJECTED if isinstance(credential, Ticket) else KEY_REJECTED
             ) from error
         except Exception as error:  # py-libp2p raises many unrelated types for bad input
             if pattern.peer not in (None, peer):
@@ -84,12 +95,21 @@ class NoiseHandshake:
                     f"a different node answered, or its key has changed: {pattern.peer}"
                 ) from error
             raise _failed(error) from error
-        return _stream(socket, secure, pattern)[0]
+        stream = _stream(socket, secure, pattern)[0]
+        if self._admission is not None and isinstance(credential, Ticket):
+            await self._admission.enter(stream, credential)
+        return stream
 
-    async def answer(self, socket: trio.abc.Stream) -> tuple[NoiseStream, PeerId]:
-        """Authenticate the dialler, which must first prove any swarm key, and prove our id. Raises like ``dial``."""
+    async def answer(
+        self, socket: trio.abc.Stream, may_enter: Callable[[PeerId], bool] = lambda peer: True
+    ) -> tuple[NoiseStream, PeerId]:
+        """Authenticate the dialler, which must first prove any swarm key, and prove our id. Raises like ``dial``.
+
+        A dialler with a ticket receives the key only if it ``may_enter``. The caller must refuse it otherwise.
+        """
         source: trio.abc.Stream | _PrefixedStream = socket
-        if self._psk is None:
+        ticket = None
+        if self._admission is None:
             try:
                 await multistream.answer(socket, {str(NOISE_PROTOCOL)})
             except StreamBroken as error:
@@ -99,18 +119,25 @@ class NoiseHandshake:
                 ) from error
             pattern = _Pattern(*self._keys)
         else:
-            pattern, source = await self._send_challenge(socket, self._psk)
+            pattern, source, ticket = await self._send_challenge(socket, self._admission.key)
         try:
             secure: Any = await pattern.handshake_inbound(
                 RawConnection(TrioTCPStream(source), initiator=False)
             )
         except InvalidTag as error:
-            if self._psk is None:
+            if self._admission is None:
                 raise _failed(error) from error
-            raise SwarmKeyMismatch("it has a different swarm key") from error
+            raise SwarmKeyMismatch(
+                "its invite is for a different swarm key"
+                if ticket
+                else "it has a different swarm key, as when it has started the same spec by itself"
+            ) from error
         except Exception as error:
             raise _failed(error) from error
-        return _stream(socket, secure, pattern)
+        stream, peer = _stream(socket, secure, pattern)
+        if self._admission is not None and ticket is not None and may_enter(peer):
+            await self._admission.decide(stream, ticket)
+        return stream, peer
 
     async def _propose(self, socket: trio.abc.Stream) -> _Pattern:
         meter = Meter()
@@ -125,7 +152,7 @@ class NoiseHandshake:
             ) from error
         return _Pattern(*self._keys)
 
-    async def _receive_challenge(self, socket: trio.abc.Stream, psk: bytes) -> _Pattern:
+    async def _receive_challenge(self, socket: trio.abc.Stream, credential: SwarmKey | Ticket) -> _Pattern:
         prefix = await receive_exactly(socket, len(MULTISTREAM_HEADER))
         if prefix == MULTISTREAM_HEADER:
             raise SwarmKeyMismatch(
@@ -133,16 +160,26 @@ class NoiseHandshake:
                 " should join; there: gossamer invite"
             )
         challenge = prefix + await receive_exactly(socket, CHALLENGE_BYTES - len(prefix))
-        return _PrivatePattern(*self._keys, psk=psk, challenge=challenge)
+        if isinstance(credential, Ticket):
+            expiry = expiry_to_bytes(credential.expires_unix_s)
+            await send_bytes(socket, EXPIRY_BYTES.to_bytes(LENGTH_BYTES, "big") + expiry)
+        return _PrivatePattern(*self._keys, credential=credential, challenge=challenge)
 
-    async def _send_challenge(self, socket: trio.abc.Stream, psk: bytes) -> tuple[_Pattern, _PrefixedStream]:
-        challenge = secrets.token_bytes(CHALLENGE_BYTES)
+    async def _send_challenge(
+        self, socket: trio.abc.Stream, key: SwarmKey
+    ) -> tuple[_Pattern, _PrefixedStream, Ticket | None]:
+        """Also return the ticket that the dialler claims to hold."""
+        challenge, ticket = secrets.token_bytes(CHALLENGE_BYTES), None
         await send_bytes(socket, challenge)
         length = await receive_exactly(socket, LENGTH_BYTES)
+        if int.from_bytes(length, "big") == EXPIRY_BYTES:
+            ticket = key.ticket(expiry_from_bytes(await receive_exactly(socket, EXPIRY_BYTES)))
+            length = await receive_exactly(socket, LENGTH_BYTES)
         if int.from_bytes(length, "big") != FIRST_MESSAGE_BYTES:
             # Do not read the rest: for a dialler without a key, these two bytes are not a meaningful length.
             raise SwarmKeyMismatch("it has no swarm key")
-        return _PrivatePattern(*self._keys, psk=psk, challenge=challenge), _PrefixedStream(length, socket)
+        pattern = _PrivatePattern(*self._keys, credential=ticket or key, challenge=challenge)
+        return pattern, _PrefixedStream(length, socket), ticket
 
 
 class _Pattern(PatternXX):  # type: ignore[misc]
@@ -176,10 +213,10 @@ class _Pattern(PatternXX):  # type: ignore[misc]
 
 
 class _PrivatePattern(_Pattern):
-    def __init__(self, *keys: Any, psk: bytes, challenge: bytes) -> None:
+    def __init__(self, *keys: Any, credential: SwarmKey | Ticket, challenge: bytes) -> None:
         super().__init__(*keys, prologue=PROLOGUE + challenge)
         self.protocol_name = PRIVATE_PATTERN
-        self._psk = psk
+        self._psk = credential.secret if isinstance(credential, Ticket) else credential.derive(KEY_USE)
 
     def create_noise_state(self, prologue: bytes | None = None) -> Any:
         state = super().create_noise_state(prologue)

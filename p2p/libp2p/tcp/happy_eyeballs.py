@@ -56,9 +56,9 @@ async def race(
 
 
 def unreachable(peer: PeerId, failures: Sequence[tuple[str, BaseException]]) -> PeerUnreachable:
-    """Combine the failures into one error, keeping the subclass of PeerUnreachable if an attempt raised one."""
+    """Combine the failures into one error, keeping the most specific kind of PeerUnreachable among them."""
     kinds = [type(error) for _, error in failures if isinstance(error, PeerUnreachable)]
-    kind = kinds[-1] if kinds else PeerUnreachable
+    kind = max(reversed(kinds), key=lambda each: len(each.__mro__), default=PeerUnreachable)
     tried = "; ".join(f"{address}: {_reason(error)}" for address, error in failures)
     if HAS_LOCAL_NETWORK_PRIVACY and any(_may_be_blocked(*failure) for failure in failures):
         tried = f"{LOCAL_NETWORK_ADVICE}; {tried}"

@@ -479,5 +479,5 @@ def test_private_and_public_are_mutually_exclusive(gossamer: Gossamer, home: Hom
     (tmp_path / "run.toml").write_text('name = "mine"\n')
     gossamer("init")
     refused = gossamer("run", "--run", "run.toml", "--private", "--public")
-    assert (refused.code, "leave out --private or --public" in refused.err) == (ExitCode.USAGE, True)
+    assert (refused.code, "leave out --private" in refused.err) == (ExitCode.USAGE, True)
     assert not [*home.data_folder.rglob("swarm.key")]

@@ -8,14 +8,13 @@ import pytest
 import trio
 import trio.testing
 
-from gossamer.common.errors import AddressError, SwarmKeyError
-from gossamer.node.daemon.context import _stored_spec, _swarm_key, open_daemon_context
+from gossamer.common.errors import AddressError
+from gossamer.node.daemon.context import _stored_spec, open_daemon_context
 from gossamer.node.daemon.lifecycle import handle_stop_signals
 from gossamer.node.daemon.node_start import NodeStart
 from gossamer.node.home.config import NodeConfig
 from gossamer.node.home.folder import SPEC_FILE, Home
 from gossamer.p2p.identity.keys import Identity
-from gossamer.p2p.identity.swarm_key import SwarmKey
 from gossamer.p2p.libp2p.relay.client import circuit_address
 from gossamer.training.spec.run_spec import canonical_bytes, parse_run_spec, run_id
 
@@ -78,14 +77,3 @@ async def test_undialable_relay_address_is_rejected_at_startup(
     with pytest.raises(AddressError, match=re.escape(address)):
         async with open_daemon_context(NodeStart(home, config, spec)):
             pass
-
-
-def test_missing_swarm_key_does_not_open_a_private_swarm(tmp_path: Path) -> None:
-    file = tmp_path / "swarm.key"
-    assert _swarm_key(file) is None
-    SwarmKey.generate().store(file)
-    assert _swarm_key(file) is not None
-    file.unlink()
-    with pytest.raises(SwarmKeyError, match="is missing") as refused:
-        _swarm_key(file)
-    assert str(tmp_path / "private") in refused.value.fix

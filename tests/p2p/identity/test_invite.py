@@ -7,6 +7,7 @@ import dataclasses
 import quopri
 import zlib
 from collections.abc import Callable
+from dataclasses import replace
 from urllib.parse import quote
 
 import pytest
@@ -14,9 +15,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from gossamer.common.errors import InviteError
-from gossamer.p2p.identity.invite import EXPIRES_UNIX_S_MAX, INVITE_CHARS_MAX, PEERS_MAX, Invite, find_invite
+from gossamer.p2p.identity.invite import INVITE_CHARS_MAX, PEERS_MAX, Invite, find_invite
 from gossamer.p2p.identity.keys import peer_id_of
-from gossamer.p2p.identity.swarm_key import SwarmKey
+from gossamer.p2p.identity.swarm_key import UNIX_S_MAX, SwarmKey
 
 PEERS = [peer_id_of(bytes([number]) * 32) for number in range(PEERS_MAX)]
 INVITES = st.builds(
@@ -28,7 +29,10 @@ INVITES = st.builds(
         max_size=PEERS_MAX,
     ).map(tuple),
     swarm_key=st.none() | st.binary(min_size=32, max_size=32).map(SwarmKey),
-    expires_unix_s=st.none() | st.integers(1, EXPIRES_UNIX_S_MAX),
+    expires_unix_s=st.none() | st.integers(1, UNIX_S_MAX),
+)
+INVITES |= INVITES.map(
+    lambda invite: replace(invite, swarm_key=None, ticket=SwarmKey(invite.run).ticket(invite.expires_unix_s))
 )
 INVITE = Invite(
     run=bytes(range(32)),
@@ -221,7 +225,7 @@ def test_invite_is_rejected_from_its_expiry_second() -> None:
         {"addresses": ("/ip4/192.0.2.7/tcp/4100",)},
         {"addresses": INVITE.addresses * 5},
         {"expires_unix_s": -1},
-        {"expires_unix_s": EXPIRES_UNIX_S_MAX + 1},
+        {"expires_unix_s": UNIX_S_MAX + 1},
         {"addresses": (f"/dns/{'x' * 1000}/tcp/4100/p2p/{PEERS[0]}",)},
     ],
 )

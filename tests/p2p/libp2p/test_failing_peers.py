@@ -18,6 +18,7 @@ from gossamer.p2p.identity.swarm_key import SwarmKey
 from gossamer.p2p.libp2p.protocols.delimited import send
 from gossamer.p2p.libp2p.relay.client import circuit_address
 from gossamer.p2p.libp2p.relay.messages import HOP_PROTOCOL, HopMessage
+from gossamer.p2p.libp2p.security.admission import Admission
 from gossamer.p2p.libp2p.security.noise_handshake import NoiseHandshake, _Pattern
 from gossamer.p2p.streams.rpc import call
 from gossamer.p2p.transport import PeerId, PeerInfo, ProtocolName
@@ -34,7 +35,7 @@ async def test_sending_on_a_closed_stream() -> None:
     with pytest.raises(StreamBroken, match="could not send"):
         await send(ours, HopMessage(type=HopMessage.RESERVE))
     with pytest.raises(StreamBroken, match="could not send"):
-        await NoiseHandshake(Identity.generate(), SwarmKey(bytes(32))).answer(ours)
+        await NoiseHandshake(Identity.generate(), Admission(SwarmKey(bytes(32)))).answer(ours)
 
 
 async def test_a_handshake_that_skips_the_identity_check_fails(monkeypatch: pytest.MonkeyPatch) -> None:

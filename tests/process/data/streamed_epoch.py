@@ -98,7 +98,9 @@ async def measure(folder: Path, patch: pytest.MonkeyPatch) -> None:
             founder = f"/ip4/127.0.0.1/tcp/{ports[0]}/p2p/{nodes[0].peer}"
             role = ("--wait-for", "4") if node is nodes[0] else ("--bootstrap", founder)
             stack.enter_context(
-                node.running("--run", "run.toml", "--listen", f"/ip4/127.0.0.1/tcp/{port}", *role)
+                node.running(
+                    "--run", "run.toml", "--no-private", "--listen", f"/ip4/127.0.0.1/tcp/{port}", *role
+                )
             )
         statuses = await until(
             nodes, lambda all_: all(each.phase == "finished" for each in all_), seconds=WAIT_S

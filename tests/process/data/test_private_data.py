@@ -33,7 +33,7 @@ async def test_own_data_is_not_served_and_join_names_the_data_to_bring(tmp_path:
     listing = pin_files(select_files("text", DataLocation(data))).listing
     founder, listen = SingleNode(tmp_path, "founder"), f"/ip4/127.0.0.1/tcp/{free_ports(1)[0]}"
     address, volunteer = f"{listen}/p2p/{founder.peer}", tmp_path / "volunteer"
-    with founder.running("--run", str(spec_file), "--data", str(data), "--listen", listen):
+    with founder.running("--run", str(spec_file), "--no-private", "--data", str(data), "--listen", listen):
         await until([founder], lambda statuses: statuses[0].last_merge is not None)
         run = founder.home.last_run()
         options = ("--home", volunteer, "--bootstrap", address, "--listen", "/ip4/127.0.0.1/tcp/0")

@@ -60,7 +60,7 @@ def members(folder: Path, spec: str) -> Iterator[list[SingleNode]]:
         nodes = [SingleNode(folder, f"m{number}", namespace=space) for number, space in enumerate(spaces)]
         for node in nodes:
             node.home.config_file.write_text("measure = []\n")  # Evaluations would take most of the CPU time.
-        options = ("--run", str(spec_file), "--threads", "1", "--wait-for", str(MEMBERS))
+        options = ("--run", str(spec_file), "--no-private", "--threads", "1", "--wait-for", str(MEMBERS))
         running.enter_context(nodes[0].running(*options))
         for node in nodes[1:]:
             running.enter_context(

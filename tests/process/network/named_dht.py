@@ -19,7 +19,7 @@ import trio
 from gossamer.gossip.discovery.public.runs import PUBLIC_RUNS
 from tests.p2p.libp2p.kad_nodes import KadNode, open_nodes
 from tests.process.single_node import SingleNode
-from tests.process.swarm import SPEC, WAIT_S_MAX, gossamer
+from tests.process.swarm import FOR_STRANGERS, WAIT_S_MAX, gossamer
 
 NAME = "bootstrap.test"
 PUBLIC_HOST = "45.1.2.3"
@@ -65,7 +65,7 @@ def prepare_namespaces(folder: Path) -> None:
 
 
 async def main(folder: Path) -> None:
-    (folder / "run.toml").write_text(SPEC)
+    (folder / "run.toml").write_text(FOR_STRANGERS)
     public = ("--public", "--bootstrap", f"/dnsaddr/{NAME}")
     options = (
         "--run",

@@ -34,9 +34,9 @@ async def meet(folder: Path, *, seconds: float) -> list[NodeStatus]:
         nodes = [SingleNode(folder, f"h{number}", namespace=space) for number, space in enumerate(spaces)]
         public, *hidden = nodes
         bootstrap = f"/ip4/45.10.0.11/tcp/4100/p2p/{public.peer}"
-        running.enter_context(public.running("--run", str(spec_file), "--threads", "1"))
+        running.enter_context(public.running("--run", str(spec_file), "--no-private", "--threads", "1"))
         for node in hidden:
-            joins = ("--run", str(spec_file), "--bootstrap", bootstrap, "--threads", "1")
+            joins = ("--run", str(spec_file), "--no-private", "--bootstrap", bootstrap, "--threads", "1")
             running.enter_context(node.running(*joins))
 
         def connected_directly(statuses: list[NodeStatus]) -> bool:

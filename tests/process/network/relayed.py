@@ -44,7 +44,7 @@ async def merge_through(address: str, folder: Path, *, height: int, seconds: flo
     with contextlib.ExitStack() as running:
         for node in nodes:
             bootstrap = [] if node is nodes[0] else ["--bootstrap", f"{through}/p2p/{nodes[0].peer}"]
-            options = ("--run", str(spec_file), "--listen", through, "--threads", "1")
+            options = ("--run", str(spec_file), "--no-private", "--listen", through, "--threads", "1")
             running.enter_context(node.running(*options, *bootstrap))
         return await until(
             nodes,

@@ -25,9 +25,16 @@ async def test_a_run_is_joined_by_its_id_through_a_node_of_another_run(tmp_path:
     known = f"{addresses[0]}/p2p/{gate.peer}"
     join = ["-m", "gossamer", "join", "--home", str(newcomer.home.data_folder), "--bootstrap-only", run]
     with (
-        gate.running("--bootstrap-only", "--run", str(specs[0]), "--listen", addresses[0]),
+        gate.running("--bootstrap-only", "--no-private", "--run", str(specs[0]), "--listen", addresses[0]),
         member.running(
-            "--bootstrap-only", "--run", str(specs[1]), "--listen", addresses[1], "--bootstrap", known
+            "--bootstrap-only",
+            "--no-private",
+            "--run",
+            str(specs[1]),
+            "--listen",
+            addresses[1],
+            "--bootstrap",
+            known,
         ),
     ):
         await until([gate, member], lambda statuses: True)

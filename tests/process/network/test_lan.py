@@ -35,7 +35,7 @@ async def test_members_find_each_other_without_addresses(tmp_path: Path) -> None
         first = SingleNode(tmp_path, "first", namespace=left)
         second = SingleNode(tmp_path, "second", namespace=right)
         stranger = SingleNode(tmp_path, "stranger", namespace=right)
-        lan, elsewhere = ("--lan", "--threads", "1"), ("--listen", "/ip4/0.0.0.0/tcp/4101")
+        lan, elsewhere = ("--lan", "--no-private", "--threads", "1"), ("--listen", "/ip4/0.0.0.0/tcp/4101")
         with (
             stranger.running("--run", str(other_file), *lan, *elsewhere),
             first.running("--run", str(spec_file), *lan),

@@ -41,9 +41,9 @@ async def test_a_swarm_with_members_behind_nat_merges_and_outlives_its_bootstrap
         nodes = [SingleNode(tmp_path, f"h{number}", namespace=space) for number, space in enumerate(spaces)]
         *first, late = nodes
         bootstrap = f"/ip4/45.10.0.11/tcp/4100/p2p/{nodes[0].peer}"
-        running.enter_context(nodes[0].running("--run", str(spec_file), "--threads", "1"))
+        running.enter_context(nodes[0].running("--run", str(spec_file), "--no-private", "--threads", "1"))
         for node in first[1:]:
-            joins = ("--run", str(spec_file), "--bootstrap", bootstrap, "--threads", "1")
+            joins = ("--run", str(spec_file), "--no-private", "--bootstrap", bootstrap, "--threads", "1")
             running.enter_context(node.running(*joins))
         known = await until(first, reachability_is_known)
         assert all("/p2p-circuit/p2p/" in known[number].addresses[-1] for number in HIDDEN)

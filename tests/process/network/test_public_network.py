@@ -23,7 +23,7 @@ from tests.gossip.discovery.public.relay_network import open_network
 from tests.p2p.libp2p.kad_nodes import open_nodes
 from tests.process.network.namespaces import local_network
 from tests.process.single_node import SingleNode
-from tests.process.swarm import SPEC, WAIT_S_MAX, gossamer, until
+from tests.process.swarm import FOR_STRANGERS, SPEC, WAIT_S_MAX, gossamer, until
 
 pytestmark = pytest.mark.usefixtures("preloaded")
 
@@ -31,12 +31,12 @@ pytestmark = pytest.mark.usefixtures("preloaded")
 @pytest.mark.system
 async def test_public_run_is_found_and_joined_by_name(tmp_path: Path) -> None:
     spec_file = tmp_path / "run.toml"
-    spec_file.write_text(SPEC)
+    spec_file.write_text(FOR_STRANGERS)
     member, newcomer = (SingleNode(tmp_path, name) for name in ("member", "newcomer"))
     places = [f"/ip4/127.0.0.1/tcp/{port}" for port in free_ports(2)]
     async with open_nodes(4) as table:
         public = ("--public", "--bootstrap", table[0].address)
-        with member.running("--run", str(spec_file), "--listen", places[0], *public, "--bootstrap-only"):
+        with member.running("--run", str(spec_file), "--listen", places[0], *public):
             with trio.fail_after(WAIT_S_MAX):
                 while not all(node.held[PUBLIC_RUNS] for node in table):
                     await trio.sleep(0.2)
@@ -67,9 +67,7 @@ async def test_a_private_swarm_is_joined_through_a_public_relay_and_not_listed(t
     founder, friend = (SingleNode(tmp_path, name) for name in ("founder", "friend"))
     options = ("--bootstrap-only", "--listen", "/ip4/127.0.0.1/tcp/0")
     async with open_network(1) as (bootstrap, (relay,)):
-        with founder.running(
-            "--run", str(spec_file), "--private", "--relays", "--bootstrap", bootstrap, *options
-        ):
+        with founder.running("--run", str(spec_file), "--relays", "--bootstrap", bootstrap, *options):
             await until([founder], lambda statuses: statuses[0].relays == [relay.record.peer])
             printed = await trio.to_thread.run_sync(
                 gossamer, "invite", "--json", "--home", founder.home.data_folder

@@ -31,7 +31,7 @@ async def test_trainers_meet_through_a_rendezvous_and_outlive_it(tmp_path: Path)
         for k in range(2)
     ]
     try:
-        with rendezvous.running("--bootstrap-only", "--run", str(spec_file), *place):
+        with rendezvous.running("--bootstrap-only", "--run", str(spec_file), "--no-private", *place):
             (up,) = await until([rendezvous], lambda statuses: True)
             for node in trainers:
                 node.start([up.addresses[0]])

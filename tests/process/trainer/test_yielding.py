@@ -80,7 +80,7 @@ async def pauses_and_resumes(nodes, cause, end_it):
 
 async def test_two_nodes_yield_to_the_battery_and_a_game_but_not_to_each_other(home_pc, game):
     nodes = first, second = node_on(home_pc, "first"), node_on(home_pc, "second")
-    options = "--run", str(home_pc / "run.toml")
+    options = "--run", str(home_pc / "run.toml"), "--no-private"
     with first.running(*options, "--wait-for", "2"):
         (status,) = await until([first], lambda statuses: statuses[0].addresses)
         with second.running(

@@ -61,7 +61,6 @@ def test_a_mixture_is_never_shared_unasked(gossamer):
     assert "--share-data" in gossamer(*NEW, "--mix=1,1", "--model=model").err
 
 
-def test_without_mix_the_last_data_is_used_with_a_warning(gossamer):
+def test_without_mix_a_second_data_is_refused(gossamer):
     done = gossamer(*NEW)
-    assert "200 texts in b.jsonl" in done.out
-    assert "--mix" in done.err
+    assert (done.code, "--mix" in done.err) == (ExitCode.USAGE, True)

@@ -2,6 +2,7 @@
 
 import contextlib
 import json
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -10,10 +11,12 @@ from hypothesis import strategies as st
 
 from gossamer.cli.checks import registry
 from gossamer.cli.checks.finding import in_thread
+from gossamer.cli.commands import launch
 from gossamer.cli.exit_codes import ExitCode
 from gossamer.node.home.config import ConfigError
 from gossamer.node.runs.run_options import OPTIONS_FILE, REMEMBERED, load_run_config, read_options
 from gossamer.p2p.identity.invite import Invite
+from gossamer.training.spec.run_spec import load_run_spec, run_id
 from tests.cli.commands.canned import ENTRY, PEER
 from tests.cli.commands.starts import record_starts
 from tests.cli.commands.stored_runs import stored_weights as stored_weights
@@ -24,7 +27,9 @@ NEW = ("run", "--run", "notes.toml")
 
 @pytest.fixture
 def starts(home, monkeypatch):
-    Path("notes.toml").write_text('name = "notes"\n')
+    Path("notes.toml").write_text(
+        'name = "notes"\nmerge.robust = true\nmerge.replicas = 2\nmerge.newcomers = "earned"\n'
+    )
     return record_starts(monkeypatch)
 
 
@@ -113,34 +118,12 @@ def test_a_failed_start_and_other_runs_change_nothing(gossamer, starts):
     assert [start.config.threads for start in starts] == [2, 0, 2]
 
 
-def test_join_replaces_the_options_and_a_program_ignores_them(gossamer, home, starts):
+def test_joining_again_keeps_the_options_and_a_program_ignores_them(gossamer, home, starts):
     gossamer(*NEW, "--threads", "2")
     gossamer("join", Invite(run=home.last_run(), addresses=(ENTRY,)).format(), "--display-name", "Bo")
     gossamer("run", "--for-program", "--threads", "7")
     gossamer("run")
-    assert [(start.config.threads, start.config.display_name) for start in starts[2:]] == [(7, ""), (0, "Bo")]
-
-
-def test_an_edited_spec_of_a_private_run_stays_private(gossamer, home, starts):
-    gossamer(*NEW, "--private")
-    assert "already private" in gossamer("run", "--no-private").err
-    for seed, name, options in [(1, "notes", ()), (2, "notes-2", ()), (3, "notes", ("--no-private",))]:
-        Path("notes.toml").write_text(f'name = "{name}"\nseed = {seed}\n')
-        gossamer(*NEW, *options)
-    gossamer(*NEW)
-    gossamer("run", "--private")
-    Path("other.toml").write_text('name = "other"\n')
-    gossamer("run", "--run", "other.toml")
-    assert [start.is_private for start in starts] == [True, True, True, False, False, True, False]
-
-
-def test_it_stays_private_after_another_run_in_between(gossamer, starts):
-    gossamer(*NEW, "--private")
-    Path("other.toml").write_text('name = "other"\n')
-    gossamer("run", "--run", "other.toml")
-    Path("notes.toml").write_text('name = "notes"\nseed = 1\n')
-    gossamer(*NEW)
-    assert [start.is_private for start in starts] == [True, False, True]
+    assert [(start.config.threads, start.config.display_name) for start in starts[2:]] == [(7, ""), (2, "Bo")]
 
 
 @pytest.mark.parametrize("text", ["{", '{"settings": {"allow": {"value": ["x"], "configured": []}}}'])
@@ -201,10 +184,15 @@ def test_a_continued_run_keeps_the_members_options(gossamer, starts, stored_weig
 
 
 @pytest.mark.parametrize("how", ["edit", "join"])
-def test_another_run_says_which_options_it_drops(gossamer, home, starts, how):
+def test_another_run_says_which_options_it_drops(gossamer, starts, monkeypatch, how):
     gossamer(*NEW, "--hours", "22:00-07:00", "--threads", "1", "--no-lan")
     Path("notes.toml").write_text('name = "notes"\ntrain.steps = 7\n')
-    command = NEW if how == "edit" else ("join", Invite(run=home.last_run(), addresses=(ENTRY,)).format())
+    other = run_id(load_run_spec(Path("notes.toml")))
+    serve = launch.serve
+    monkeypatch.setattr(
+        launch, "serve", lambda start, *_: serve(replace(start, run=load_run_spec(Path("notes.toml"))))
+    )
+    command = NEW if how == "edit" else ("join", Invite(run=other, addresses=(ENTRY,)).format())
     assert (
         "not kept from the last start: --hours 22:00-07:00;"
         in gossamer(*command, "--threads", "2", "--no-lan").err

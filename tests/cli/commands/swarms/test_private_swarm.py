@@ -6,12 +6,14 @@ import json
 import stat
 import sys
 import zipfile
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
 import pytest
 
 from gossamer.cli.checks import registry
+from gossamer.cli.checks.bundle import without_secrets
 from gossamer.cli.commands import launch
 from gossamer.cli.exit_codes import ExitCode
 from gossamer.node.daemon.node_start import NodeStart
@@ -40,7 +42,15 @@ def ran(monkeypatch: pytest.MonkeyPatch) -> list[dict[str, Any]]:
 
     def serve(start: NodeStart, *_: object) -> None:
         key = SwarmKey.load(start.home.swarm_key_file(RUN))
-        started.append({"run": start.run, "bootstrap": start.bootstrap, "config": start.config, "key": key})
+        started.append(
+            {
+                "run": start.run,
+                "bootstrap": start.bootstrap,
+                "config": start.config,
+                "key": key,
+                "ticket": start.ticket,
+            }
+        )
 
     monkeypatch.setattr(launch, "serve", serve)
     return started
@@ -64,9 +74,23 @@ def test_join_stores_the_swarm_key_privately(
     # Join with the same key, with a new key, and with no key.
     assert "matches" in gossamer("join", invite()).err
     assert "(replaced," in gossamer("join", invite(OTHER)).err
-    assert "the invite has no key" in gossamer("join", invite(None)).err
+    assert "for an open swarm" in gossamer("join", invite(None)).err
     assert [each["key"] for each in ran] == [KEY, KEY, OTHER, OTHER]
     assert shown_nowhere(KEY, OTHER, text=joined.err + joined.out)
+
+
+def test_join_leaves_a_ticket_to_the_members(
+    gossamer: Gossamer, home: Home, ran: list[dict[str, Any]]
+) -> None:
+    """This machine's clock has no say. A stored key stays until a member has sent another."""
+    ticket = KEY.ticket(LONG_AGO)
+    line = replace(Invite.parse(invite(None), 0), ticket=ticket, expires_unix_s=LONG_AGO).format()
+    said = gossamer("join", line).err
+    for key in (KEY, OTHER):
+        key.store(home.swarm_key_file(RUN))
+        said += gossamer("join", line).err
+    assert [(each["key"], each["ticket"]) for each in ran] == [(None, ticket), (KEY, None), (OTHER, ticket)]
+    assert ticket.text not in said + without_secrets(line)
 
 
 def test_invite_is_read_from_standard_input(

@@ -254,19 +254,6 @@ def test_joining_does_not_ask_in_scripts_with_yes_or_again(
     assert (len(ran), member.asked) == (5, [])
 
 
-def test_a_public_run_without_the_rules_for_strangers_is_warned_of(
-    gossamer: Gossamer, member: Member, ran: list[Any]
-) -> None:
-    gossamer("init")
-    public = ("--public", "--bootstrap", member.address)
-    Path("friends.toml").write_text(FRIENDS)
-    assert "rules for strangers" in gossamer("run", "--run", "friends.toml", *public).err
-    assert "rules for strangers" not in gossamer("run", "--run", "friends.toml", "--no-public").err
-    Path("public.toml").write_text(FRIENDS + '[merge]\nreplicas = 2\nnewcomers = "earned"\n')
-    assert "rules for strangers" not in gossamer("run", "--run", "public.toml", *public).err
-    assert len(ran) == 3
-
-
 COUNTS = st.integers(0, 2**53)
 OVERVIEWS = st.builds(
     Overview,
