@@ -87,7 +87,7 @@ def plan_lines(plan: RunPlan, request: RunRequest) -> list[str]:
 
 
 def summary_rows(plan: RunPlan, request: RunRequest) -> list[tuple[str, str]]:
-    """Return what ``run --model`` shows on a terminal. The node describes the data once it has read all of it."""
+    """Return what ``run --model`` shows on a terminal. The node describes a member's own data once it has read it."""
     assert plan.model is not None
     length, parameters = plan.length, plan.model.parameters - (plan.model.trained if plan.spec.lora else 0)
     method = _method_text(plan.spec)
@@ -113,7 +113,8 @@ def summary_rows(plan: RunPlan, request: RunRequest) -> list[tuple[str, str]]:
     if plan.model.gguf_obstacle is not None:
         rows.append(("note", "this model can be exported as a folder, but not as GGUF"))
     if plan.spec.shared_data:
-        rows.append(("shared", f"anyone who can join can download all of {shared_text(plan.spec)}"))
+        rows += [("data", plan.data.description)] if plan.data else []
+        rows.append(("shared", f"anyone who can join can download {shared_text(plan.spec)}"))
     if request.public and not request.name:
         rows.append(("name", f"{plan.spec.name}, which others see; set it with --name"))
     return rows + _privacy_rows(plan) + _warning_rows(plan)
@@ -297,8 +298,8 @@ def next_step_lines(
 
 def data_flags(spec: RunSpec, data: Path | None, columns: Columns | None) -> list[str]:
     """Return the options with which the founder of ``spec`` passes the data."""
-    if shared := spec.shared_data:
-        return [] if shared.name or data is None else ["--data", str(data)]
+    if (shared := spec.shared_data) and (shared.name or data is None):
+        return []
     flags = [] if isinstance(spec.data, StdlibDataSpec) else ["--data", str(data or "PATH")]
     return flags + (["--columns", str(columns)] if columns else [])
 
@@ -438,5 +439,5 @@ def _sharing_lines(spec: RunSpec) -> list[str]:
     """Return what a founder must know before starting a run that shares its data."""
     return [
         f"shared   {shared_text(spec)}",
-        "         anyone who can join the run can download these files whole, including fields that are not trained",
+        "         anyone who can join the run can download the trained and held-out records; the rest stays here",
     ]

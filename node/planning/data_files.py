@@ -167,12 +167,13 @@ def detect_source(location: DataLocation) -> Literal["text", "jsonl"]:
     from gossamer.training.data.files.text_files import find_files
     from gossamer.training.data.loading.reading_plan import suitable_source
     from gossamer.training.data.parsing.structured_files import format_of
+    from gossamer.training.data.prepared.files import prepared_files
     from gossamer.training.data.read_report import ReadReport
 
     if location.remote:
         return "jsonl" if format_of(location.remote.files[0].name) else "text"
     assert location.path is not None
-    files = find_files(location.path, None, ReadReport())
+    files = prepared_files(location.path) or find_files(location.path, None, ReadReport())
     return suitable_source(location.path, files, location.columns, location.rules)
 
 

@@ -16,13 +16,13 @@ from gossamer.node.planning.shared_data import DataToShare
 from gossamer.training.data.loading.location import DataLocation, MixedSource
 from gossamer.training.data.parsing.columns import NO_COLUMNS
 from gossamer.training.data.parsing.records import MissingColumn
-from gossamer.training.data.read_report import printable_name
+from gossamer.training.models.pretrained import Pretrained
 from gossamer.training.spec.run_spec import RunSpec
 from gossamer.training.spec.shared_data import LABEL_CHARACTERS_MAX, MixedSourceSpec
 
 
 def with_mixture(
-    spec: RunSpec, location: DataLocation, request: RunRequest, config: NodeConfig
+    spec: RunSpec, pretrained: Pretrained, location: DataLocation, request: RunRequest, config: NodeConfig
 ) -> tuple[RunSpec, DataLocation]:
     """Add the further sources to a spec that pins the first, and to its location. Raises GossamerError."""
     assert request.data is not None
@@ -32,7 +32,7 @@ def with_mixture(
     for path, share, label in zip(request.mix.paths, request.mix.shares, labels, strict=True):
         to_share = DataToShare.of(path)
         place, summary = _inspect(locate_data(to_share.path, config), path)
-        section = to_share.pinned_in(spec, place, summary).shared_data
+        section = to_share.pinned_in(spec, place, summary, pretrained, request.runs_folder).shared_data
         assert section is not None
         fields = structs.asdict(section) | {"label": label}
         sections.append(MixedSourceSpec(source=summary.source, share=share, **fields))
@@ -55,8 +55,11 @@ def _inspect(location: DataLocation, name: Path) -> tuple[DataLocation, DataSumm
 
 
 def _labels(paths: list[Path]) -> list[str]:
-    names = [hub.repository if (hub := HubName.of(path)) else path.absolute().name for path in paths]
-    names = [printable_name(name).replace(":", " ")[: LABEL_CHARACTERS_MAX - 4] or "data" for name in names]
+    """Every member sees the labels, so they never name the founder's files."""
+    names = [
+        hub.repository[: LABEL_CHARACTERS_MAX - 4] if (hub := HubName.of(path)) else f"source {number}"
+        for number, path in enumerate(paths, start=1)
+    ]
     return [
         name if names.count(name) == 1 else f"{name} ({number})" for number, name in enumerate(names, start=1)
     ]

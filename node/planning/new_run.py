@@ -77,7 +77,8 @@ def _plan_job(request: RunRequest, config: NodeConfig, doing: Doing) -> RunPlan:
 
     if request.model is None:
         spec = request.usage.apply(_builtin_gpt(request.name, data))
-        spec = to_share.pinned_in(spec, location, data) if to_share and data else spec
+        if to_share and data:
+            spec = to_share.pinned_in(spec, location, data, None, request.runs_folder)
         plan = _plan_gpt(spec, request, location, config, doing)
     else:
         tune = draft_fine_tune(request, model or inspect_requested_model(request, config), data, config)
@@ -86,9 +87,10 @@ def _plan_job(request: RunRequest, config: NodeConfig, doing: Doing) -> RunPlan:
             check_room(request.testnet_nodes, config, tune.spec, tune.work)
         tune = fit_to_device(tune, request, data, config, doing)
         if to_share and data:
-            tune = replace(tune, spec=to_share.pinned_in(tune.spec, location, data))
+            spec = to_share.pinned_in(tune.spec, location, data, tune.model.pretrained, request.runs_folder)
+            tune = replace(tune, spec=spec)
         if request.mix.paths:
-            spec, location = with_mixture(tune.spec, location, request, config)
+            spec, location = with_mixture(tune.spec, tune.model.pretrained, location, request, config)
             tune = replace(tune, spec=spec)
         plan_model = _plan_pretraining if tune.pretraining else _plan_fine_tune
         plan = plan_model(tune, request, location, data, config, doing)

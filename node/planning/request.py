@@ -10,6 +10,7 @@ from msgspec import UNSET
 from msgspec.structs import replace
 
 from gossamer.common.errors import UsageError
+from gossamer.node.home.folder import Home
 from gossamer.training.spec.models import ONE_BYTE_RANK_MAX, GptSpec, HuggingFaceSpec
 from gossamer.training.spec.sections import HELD_OUT_BYTES_MAX, JsonlDataSpec, TextDataSpec
 
@@ -123,6 +124,11 @@ class RunRequest:
             self._check_all_weights()
         if self.one_byte:
             self._check_one_byte()
+
+    @property
+    def runs_folder(self) -> Path | None:
+        """That of the home with the ``ledger``. The records that the run shares are kept there."""
+        return self.ledger and Home.at(self.ledger.parent).runs_folder
 
     def _check_privacy(self) -> None:
         conflicts = {

@@ -13,9 +13,11 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import msgspec
+import structlog
 from blake3 import blake3
 
 from gossamer.common.errors import GossamerError, UsageError
+from gossamer.common.system import shell
 from gossamer.common.system.files import replace
 from gossamer.node.home.folder import Home
 from gossamer.node.planning.founder import as_requested
@@ -31,6 +33,8 @@ NEVER_IMPLIED = frozenset({"--share-data", "--from-scratch", "--size", "--full",
 """A command that leaves out one of these asks for another run."""
 NAME_CHARS_MAX = 44
 """Leaves room for a number."""
+
+log = structlog.get_logger()
 
 
 class _Note(msgspec.Struct, frozen=True):
@@ -112,13 +116,36 @@ def given_options(request: RunRequest) -> dict[str, str]:
 
 def find_spec_file(home: Home, request: RunRequest) -> Path | None:
     """Return the spec that was written for exactly ``request``, or else the newest that meets it."""
-    note = _Note.of(request)
+    note, outdated = _Note.of(request), None
     for file, earlier in sorted(
         _written(home), key=lambda each: (each[1].data != note.data, each[1].options != note.options)
     ):
-        if note.is_met_by(earlier):
+        if not note.is_met_by(earlier):
+            continue
+        if not (request.share_data and (path := _changed_shared_data(home, file, request))):
             _follow_data(file.with_suffix(".json"), earlier, note)
             return file
+        outdated = outdated or (path, file.stem)
+    if outdated:
+        log.warning(
+            "the data differs from what an earlier run shares, so a new run starts at step 0",
+            data=str(outdated[0]),
+            earlier=outdated[1],
+            fix=f"to keep what it has learned, stop and run: gossamer train continue more.toml --run {outdated[1]}"
+            f" --data {shell.quote(str(request.data))} --share-data",
+        )
+    return None
+
+
+def _changed_shared_data(home: Home, file: Path, request: RunRequest) -> Path | None:
+    """Return a source of ``request`` whose records are no longer those that the spec in ``file`` pins."""
+    from gossamer.node.shared_data.provenance import changed_originals
+
+    with contextlib.suppress(GossamerError):  # The start says what is wrong with the file.
+        sources = zip(load_run_spec(file).shared_sources, [request.data, *request.mix.paths], strict=False)
+        for (shared, _), path in sources:
+            if changed := changed_originals(home.runs_folder, shared, path):
+                return changed
     return None
 
 
@@ -134,9 +161,12 @@ def _follow_data(path: Path, earlier: _Note, note: _Note) -> None:
 
 
 def similar_run(home: Home, request: RunRequest) -> str | None:
-    """Return the name of the newest spec with the model and the data of ``request``."""
+    """Return the name of the newest spec with the model and the data of ``request``, but other options."""
     note = _Note.of(request)
-    return next((file.stem for file, earlier in _written(home) if earlier.has_task_of(note)), None)
+    similar = (
+        file for file, earlier in _written(home) if earlier.has_task_of(note) and not note.is_met_by(earlier)
+    )
+    return next((file.stem for file in similar), None)
 
 
 def private_run_on(home: Home, request: RunRequest) -> str | None:

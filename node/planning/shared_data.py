@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import tempfile
 from dataclasses import dataclass, replace
 from pathlib import Path
 
@@ -14,9 +15,12 @@ from gossamer.node.downloads.hub_streams import HubStream
 from gossamer.node.planning.data_files import DataSummary, is_labelled_file
 from gossamer.node.shared_data.from_hub import HubCopy, with_name
 from gossamer.node.shared_data.location import is_downloaded, mixed_location, source_location
-from gossamer.node.shared_data.pinning import pin_files, select_files
+from gossamer.node.shared_data.provenance import Originals
+from gossamer.node.shared_data.records import RecordWriter
 from gossamer.node.shared_data.streamed import section_of
 from gossamer.training.data.loading.location import DataLocation
+from gossamer.training.models.pretrained import Pretrained
+from gossamer.training.spec.models import HuggingFaceSpec
 from gossamer.training.spec.run_spec import RunSpec
 from gossamer.training.spec.sections import JsonlDataSpec, TextDataSpec
 from gossamer.training.spec.shared_data import SharedDataSpec
@@ -50,26 +54,39 @@ class DataToShare:
             return cls(local_data(data))
         if found.reader_options:
             log.warning(
-                "members read the data set's files as they are, without the options in its card",
+                "the data set's files are read as they are, without the options in its card",
                 options=", ".join(found.reader_options),
                 fix=f'to apply them, share a converted copy: --data "{name.with_split}[:]"',
             )
         copy = HubCopy.download(name, found)
         return cls(copy.folder, pinned, copy)
 
-    def pinned_in(self, spec: RunSpec, location: DataLocation, summary: DataSummary) -> RunSpec:
-        """Return ``spec`` with the hashes of the files at ``location``. Raises GossamerError."""
-        rules = with_run_rules(location, with_shared_data(spec, None))
+    def pinned_in(
+        self,
+        spec: RunSpec,
+        location: DataLocation,
+        summary: DataSummary,
+        pretrained: Pretrained | None = None,
+        runs_folder: Path | None = None,
+    ) -> RunSpec:
+        """Return ``spec`` with the hashes of the records that the files at ``location`` give. Raises GossamerError.
+
+        The records that ``pretrained`` cannot learn are left out. The others are kept in a home's ``runs_folder``.
+        """
+        context = spec.model.context if pretrained and isinstance(spec.model, HuggingFaceSpec) else None
         if isinstance(self.from_hub, HubStream):
             section = section_of(self.from_hub)
-        elif self.from_hub:
-            section = self.from_hub.pin(summary.source, rules).as_section()
         else:
-            section = pin_files(select_files(summary.source, rules)).as_section()
+            originals = Originals.of(summary.source, with_run_rules(location, with_shared_data(spec, None)))
+            with tempfile.TemporaryDirectory(prefix="gossamer-", ignore_cleanup_errors=True) as scratch:
+                folder = runs_folder or Path(scratch, "runs")
+                writer = RecordWriter(folder, spec, pretrained, context, location.plain_completions)
+                section = writer.write(originals, is_own=self.name is None)
+            section = structs.replace(section, fitted_to=context or UNSET)
         section = with_name(section, self.name) if self.name else section
         fields = to_builtins(section) | {
             "description": summary.amount,
-            "columns": [f"{field}={column}" for field, column in location.columns.pairs],
+            "columns": [f"{field}={column}" for field, column in location.columns.pairs if self.name],
             "plain_completions": location.plain_completions,
         }
         try:

@@ -92,15 +92,15 @@ ABOUT_KEYS = {
 
 
 def default_name(file: Path, model: str | None, shared_data: Path | None) -> str:
-    """Return the file's name, unless that says nothing and the data's name is no secret."""
+    """Return the file's name, unless that says nothing and the run shares a data set from the Hub."""
 
     def plain(text: str) -> str:
         return re.sub(r"[^a-z0-9._-]+", "-", text.lower()).strip("-._")
 
-    if shared_data is None or plain(file.stem) != "run":
+    on_hub = shared_data and HubName.of(shared_data)
+    if not on_hub or plain(file.stem) != "run":
         return plain(file.stem)
-    on_hub = HubName.of(shared_data)
-    data = Path(on_hub.repository).name if on_hub else shared_data.absolute().name.partition(".")[0]
+    data = Path(on_hub.repository).name
     return plain(f"{plain(Path(model or 'gpt').name)[:28]}-{plain(data)}"[:48]) or "run"
 
 

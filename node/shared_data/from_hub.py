@@ -1,15 +1,13 @@
-"""Pins a data set on the Hugging Face hub by its commit and by the hashes of its files.
+"""Pins a data set on the Hugging Face hub by its commit, and downloads its files.
 
-A run shares the repository's own files, not the Arrow files that the datasets library makes of them. Those may differ
-between its versions, so they could not be verified or fetched in parts from several sources.
+A run's records are made from the repository's own files, not from the Arrow files that the datasets library makes of
+them. Those may differ between its versions.
 """
 
 from __future__ import annotations
 
-from collections.abc import Mapping
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from pathlib import Path
-from typing import Literal
 
 from msgspec import UNSET, structs
 
@@ -24,8 +22,7 @@ from gossamer.node.downloads.hub_data import (
 )
 from gossamer.node.downloads.hub_streams import readable_suffix
 from gossamer.node.shared_data.listing import is_hub_path
-from gossamer.node.shared_data.pinning import PinnedFiles, check_shareable, pin_files, select_files
-from gossamer.training.data.loading.location import DataLocation
+from gossamer.node.shared_data.records import check_shareable
 from gossamer.training.data.parsing.structured_files import FORMATS
 from gossamer.training.spec.shared_data import SharedDataSpec
 
@@ -37,7 +34,6 @@ class HubCopy:
     name: HubName
     """Its revision is a commit."""
     folder: Path
-    hub_paths: Mapping[Path, str]
 
     @classmethod
     def download(cls, name: HubName, found: RepositoryFiles) -> HubCopy:
@@ -49,19 +45,15 @@ class HubCopy:
             for split, paths in found.paths.items()
             for number, path in enumerate(paths)
         }
-        check_shareable(len(links), size := sum(found.sizes.values()))
+        check_shareable(size := sum(found.sizes.values()))
         cached = download_files(name, list(links.values()), size)
         folder = link_files(name, dict(zip(links, cached, strict=True)))
-        return cls(name, folder, {folder / link: path for link, path in links.items()})
+        return cls(name, folder)
 
     @classmethod
     def of(cls, shared: SharedDataSpec) -> HubCopy:
         """Download the data set that ``shared`` names. Raises GossamerError."""
         return cls.download(name := name_in(shared), find_files(name))
-
-    def pin(self, source: Literal["text", "jsonl"], rules: DataLocation) -> PinnedFiles:
-        """Hash the files that ``rules`` read. Raises DataError."""
-        return pin_files(select_files(source, replace(rules, path=self.folder)), self.hub_paths)
 
 
 def name_in(shared: SharedDataSpec) -> HubName:

@@ -16,13 +16,17 @@ from gossamer.common.errors import MalformedMessage
 from gossamer.gossip.messages import BlobRef
 from gossamer.node.downloads.files import SegmentedFile, check_segment_count
 from gossamer.training.data.documents import DataError
+from gossamer.training.data.prepared.lines import RECORDS, TEXTS
 from gossamer.training.spec.shared_data import LISTING_BYTES_MAX, SharedDataSpec
 
 FILES_MAX = 10_000
 HUB_PATH_MAX = 512
 
 Split: TypeAlias = Literal["train", "validation"]
-Format: TypeAlias = Literal[".txt", ".jsonl", ".ndjson", ".json", ".csv", ".tsv", ".parquet", ".arrow"]
+Format: TypeAlias = Literal[
+    ".records", ".texts", ".txt", ".jsonl", ".ndjson", ".json", ".csv", ".tsv", ".parquet", ".arrow"
+]
+"""The first two hold prepared documents. Runs from before version 0.7.0 list whole files of the others."""
 
 
 class ListedFile(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
@@ -61,6 +65,10 @@ class Listing(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     @property
     def size(self) -> int:
         return sum(file.size for file in self.files)
+
+    @property
+    def has_whole_files(self) -> bool:
+        return any(file.format not in (RECORDS, TEXTS) for file in self.files)
 
     @property
     def local_files(self) -> list[SegmentedFile]:

@@ -1,47 +1,65 @@
 """Obtains a run's shared data and stores it, so that later members can fetch it from this node.
 
-Sources are tried in the same order as for a base model: the run's folder, the user's own copy, the home's other runs
-and the Hugging Face cache, and then the hub and other members. Whatever the source, the bytes must match the listing.
+The sources are the run's folder, the records that wait in the home, the home's other runs, the user's own files or the
+hub's, from which the records are written again, and other members. The bytes must always match the listing.
 """
 
 from __future__ import annotations
 
 import contextlib
+import os
 from collections.abc import Callable
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
 from typing import Literal
 
+import msgspec
 import structlog
 import trio
 
 from gossamer.common.background import in_thread
-from gossamer.common.errors import GossamerError
-from gossamer.gossip.blobs.manifests import BlobMissing
+from gossamer.common.errors import DiskFull, GossamerError
+from gossamer.common.system import shell
+from gossamer.gossip.blobs.manifests import Blob, BlobMissing
 from gossamer.gossip.blobs.store import BlobStore
+from gossamer.node.base.base import files_ref
 from gossamer.node.base.base_source import BaseSource
 from gossamer.node.downloads import hub
 from gossamer.node.downloads.fetch import HubSource, SegmentFetch
-from gossamer.node.downloads.files import SegmentFolder
+from gossamer.node.downloads.files import SegmentedFile, SegmentFolder, segments_of
 from gossamer.node.downloads.hub_data import HubName, folder_of
 from gossamer.node.downloads.providers import BaseProviders
 from gossamer.node.downloads.subjects import DATA
 from gossamer.node.home.config import NodeConfig
 from gossamer.node.home.config_file import LoadedConfig
+from gossamer.node.home.folder import Home
+from gossamer.node.runs.run_options import read_options
 from gossamer.node.shared_data.from_hub import HubCopy
 from gossamer.node.shared_data.listing import Listing, listing_ref
 from gossamer.node.shared_data.location import (
+    FOLDER,
     folder_name,
     is_downloaded,
-    source_location,
 )
-from gossamer.node.shared_data.pinning import PinnedFiles, pin_files, select_files
+from gossamer.node.shared_data.provenance import Originals, Provenance, changed_originals
+from gossamer.node.shared_data.records import (
+    LISTING_FILE,
+    OtherRecords,
+    RecordWriter,
+    discard_waiting,
+    waiting_folder,
+)
+from gossamer.node.shared_data.whole_files import find_listed
 from gossamer.training.data.documents import DataError
+from gossamer.training.data.loading.location import DataLocation
+from gossamer.training.data.parsing.columns import NO_COLUMNS, Columns
+from gossamer.training.data.parsing.records import MissingColumn
 from gossamer.training.data.read_report import printable_name
-from gossamer.training.spec.run_spec import RunSpec
+from gossamer.training.spec.run_spec import RunSpec, run_id
 from gossamer.training.spec.sections import TextDataSpec
 from gossamer.training.spec.shared_data import MixedSourceSpec, SharedDataSpec
+from gossamer.training.tokens.run_rules import with_source_rules
 
 log = structlog.get_logger()
 
@@ -60,7 +78,7 @@ def warn_of_unused_data(path: Path, why: str) -> None:
 class DataSource:
     """Provides the ``shared`` data of ``spec``. All methods raise GossamerError.
 
-    ``path`` is the user's own data, if any. It is used only if it is exactly the run's.
+    ``path`` is the user's own data, if any. It is used only if it gives exactly the run's records.
     """
 
     spec: RunSpec
@@ -75,113 +93,227 @@ class DataSource:
     """The settings without the options of the command line, which may be meant for other runs."""
     base: BaseSource | None = None
     """Provides the tokenizer of a Hugging Face model."""
-    _own: PinnedFiles | None = None
+    _has_tried_writing: bool = False
 
     async def listing(self) -> Listing:
-        """Return the list of the files. This is fast, so call it before any large download."""
+        """Return the list of the files. Call it before any large download."""
         ref, data = listing_ref(self.shared), None
         self.store.pin(ref, "base")
         with contextlib.suppress(BlobMissing):
             data = await self.store.get(ref)
-        if data is None or not is_downloaded(self.run_folder, self.shared):
-            self._own = await in_thread(self._own_copy)
-        if data is None:
-            data = await self._obtain_listing()
+        listing = None if data is None else Listing.from_bytes(data, self.shared)
+        # A node that only restarts its trainer is serving the files already.
+        if not (listing and self.store.holds(segments_of(listing.local_files[0])[0].ref)):
+            await in_thread(self._check_unchanged, listing)
+        if listing is None:
+            listing = Listing.from_bytes(data := await self._obtain_listing(), self.shared)
             await self.store.put(data, owner="base", sync=True)
-        return Listing.from_bytes(data, self.shared)
+        return listing
 
     async def download(self, listing: Listing) -> None:
         """Complete and verify the run's folder, and serve its files."""
-        folder, hub_paths = (
-            SegmentFolder(self.run_folder, folder_name(self.shared), self.store, DATA),
-            listing.hub_paths,
-        )
+        folder = SegmentFolder(self.run_folder, folder_name(self.shared), self.store, DATA)
         source = None
-        if self.shared.name and self.shared.revision and hub_paths:
-            source = HubSource(self.shared.name, self.shared.revision, dataset_paths=hub_paths)
-        others = [
-            other for other in self.run_folder.parent.glob(f"*/{folder.path.name}") if other != folder.path
-        ]
+        if self.shared.name and self.shared.revision and listing.hub_paths:
+            source = HubSource(self.shared.name, self.shared.revision, dataset_paths=listing.hub_paths)
         folder.begin(listing.size)
-        lacking = {}
-        for number, file in enumerate(listing.local_files):
-            copies = [other / file.name for other in others]
-            if source is not None:
-                cached = partial(hub.downloaded_data, source.name, source.revision, hub_paths[file.name])
-                copies += await trio.to_thread.run_sync(cached)
-            if not await folder.link(file, copies):
-                lacking[number] = file
-        if self._own:  # Refuse before the first of many copies.
-            folder.check_free_space(sum(file.size for file in lacking.values()))
+        lacking = await self._link(folder, listing, dict(enumerate(listing.local_files)))
+        if lacking and not listing.has_whole_files and await self._write_records():
+            lacking = await self._link(folder, listing, lacking)
+        discard_waiting(self._runs_folder, self.shared)
+        own = None
+        if lacking and listing.has_whole_files and self._own_path:
+            own = await in_thread(find_listed, listing, self._own_path)
         for number, file in lacking.items():
-            await folder.resume(file, copy_of=self._own.paths[number] if self._own else None)
+            await folder.resume(file, copy_of=own.get(number) if own else None)
         folder.check_free_space()
         with self.downloading():
             await SegmentFetch(folder, self.providers, source).run()
 
+    async def _link(
+        self, folder: SegmentFolder, listing: Listing, files: dict[int, SegmentedFile]
+    ) -> dict[int, SegmentedFile]:
+        """Link the ``files`` of which this machine has a copy, and return the others."""
+        others = [other for other in self._runs_folder.glob(f"*/{folder.path.name}") if other != folder.path]
+        shared, hub_paths, lacking = self.shared, listing.hub_paths, {}
+        for number, file in files.items():
+            copies = [other / file.name for other in (waiting_folder(self._runs_folder, shared), *others)]
+            if shared.name and shared.revision and hub_paths:
+                cached = partial(hub.downloaded_data, shared.name, shared.revision, hub_paths[file.name])
+                copies += await trio.to_thread.run_sync(cached)
+            if not await folder.link(file, copies):
+                lacking[number] = file
+        return lacking
+
     async def _obtain_listing(self) -> bytes:
-        if self._own is not None:
-            return self._own.listing.to_bytes()
-        if self.providers.has_peers:
+        if (data := self._waiting_listing()) is not None:
+            return data
+        # The hub's files may be large, so they wait until the user has been told the costs.
+        if not (self.shared.name and self.providers.has_peers):
+            await self._write_records()
+        if self._waiting_listing() is None and self.providers.has_peers:
             try:
                 with self.downloading():
                     return bytes(await self.providers.fetch(listing_ref(self.shared), DATA))
             except DataError:
-                if not self.shared.name:
+                if not await self._write_records():
                     raise
-        if self.shared.name:
-            with self.downloading():
-                return (await in_thread(self._hub_copy)).listing.to_bytes()
-        raise DataError(
-            "the data of this run is not on this machine"
-            if self.path is None
-            else f"{printable_name(self.path)} is not the data of this run",
-            why="the run spec identifies the files by hash, and no member is known that could send them",
-            fix=[
-                f"start it in the home in which its spec was written, with {self.shared.label} unchanged"
-                if isinstance(self.shared, MixedSourceSpec)
-                else "pass the unchanged files that the spec was written for: --data PATH",
-                "or write a new spec: gossamer train new new.toml --data PATH --share-data",
-            ],
-        )
+        if (data := self._waiting_listing()) is None:
+            raise self._unavailable()
+        return data
 
-    def _own_copy(self) -> PinnedFiles | None:
-        """Return the user's files if they are the run's. A setting may name data that is meant for other runs."""
-        if self.path is None or names_data_set(self.path, self.shared):
-            return None
-        why = "its files differ from the run's"
-        try:
-            name = HubName.of(self.path)
-            if not self.shared.name and (
-                name is None or name.slice
-            ):  # A downloaded slice is shared as files.
-                rules = replace(
-                    source_location(self.run_folder, self.spec, self.shared),
-                    path=folder_of(name) if name else self.path,
-                )
-                selected = select_files(self._source, replace(rules, exclude=self.run_folder.parents[1]))
-                is_as_large = sum(each.file.size for each in selected) == self.shared.size_bytes
-                if is_as_large and (pinned := pin_files(selected)).matches(self.shared):
-                    return pinned
-        except GossamerError as error:
-            why = error.what
-        warn_of_unused_data(self.path, why)
+    def _waiting_listing(self) -> bytes | None:
+        with contextlib.suppress(OSError):
+            data = (waiting_folder(self._runs_folder, self.shared) / LISTING_FILE).read_bytes()
+            return data if Blob.of(data).ref == listing_ref(self.shared) else None
         return None
 
-    def _hub_copy(self) -> PinnedFiles:
-        pinned = HubCopy.of(self.shared).pin(
-            self._source, source_location(self.run_folder, self.spec, self.shared)
+    async def _write_records(self) -> bool:
+        """Try once to make the records from the hub's files or the user's, and return whether they are the run's."""
+        if self._has_tried_writing:
+            return False
+        self._has_tried_writing = True
+        shared, path = self.shared, self._own_path
+        known = Provenance.of(self._runs_folder, shared)
+        if self.path and (shared.name or not (known or self._may_read(path))):
+            if not names_data_set(self.path, shared):
+                warn_of_unused_data(self.path, "the run's data comes from elsewhere")
+            path = None
+        if not (shared.name or known or path):
+            return False
+        pretrained = None
+        if shared.fitted_to and self.base and (files := files_ref(self.spec)):
+            pretrained = await self.base.pretrained(files, self.spec)
+        writer = RecordWriter(
+            self._runs_folder, self.spec, pretrained, shared.fitted_to or None, shared.plain_completions
         )
-        if not pinned.matches(self.shared):
-            raise DataError(
+        try:
+            with self.downloading() if shared.name else contextlib.nullcontext():
+                await in_thread(self._write_with, writer, known, path)
+        except DiskFull:
+            raise
+        except GossamerError as error:
+            if shared.name and not self.providers.has_peers and not isinstance(error, OtherRecords):
+                raise
+            if shared.name:
+                log.info("the hub does not provide the run's data", why=error.what)
+            elif path:
+                warn_of_unused_data(path, error.what)
+            return False
+        return True
+
+    def _write_with(self, writer: RecordWriter, known: Provenance | None, path: Path | None) -> None:
+        shared = self.shared
+        write = partial(writer.write, is_own=not shared.name, expected=shared)
+        if known:
+            write(known.originals.at(self._named_path))
+            return
+        own = NO_COLUMNS if shared.name else Columns.parse(self.config.columns)
+        location = DataLocation(HubCopy.of(shared).folder if shared.name else path, columns=own)
+        originals = Originals.of(self._source, with_source_rules(location, self.spec, shared))
+        try:
+            write(originals)
+        except MissingColumn:
+            if not self._is_mixed:  # Only the first source of a mixture must have the columns.
+                raise
+            write(msgspec.structs.replace(originals, columns=NO_COLUMNS))
+
+    def _may_read(self, path: Path | None) -> bool:
+        """A setting may name data for other runs, so it is tried only if no member can send the records."""
+        return bool(path) and (self._is_mixed or bool(self._named_path) or not self.providers.has_peers)
+
+    def _check_unchanged(self, listing: Listing | None) -> None:
+        """Raise DataError if this home has shared its own files, and they now give other records."""
+        if self.shared.name or self._keeps_copy:
+            return
+        if listing and listing.has_whole_files:
+            changed = self._changed_whole_files(listing)
+        else:
+            is_named = not self._is_mixed and self.config.columns != self._settings.columns
+            columns = Columns.parse(self.config.columns) if is_named else None
+            changed = changed_originals(self._runs_folder, self.shared, self._named_path, columns)
+        if changed:
+            raise self._changed(changed)
+
+    def _changed_whole_files(self, listing: Listing) -> Path | None:
+        """Only a node that was started from a spec, and not from an invite, can be the founder's."""
+        path = self._own_path if self._is_mixed else self._named_path
+        if path and read_options(Home.at(self._runs_folder.parent), run_id(self.spec)).spec_file:
+            found = find_listed(listing, path)
+            return path if found is not None and len(found) < len(listing.files) else None
+        return None
+
+    def _changed(self, path: Path) -> DataError:
+        data = shell.quote(str(path))
+        fix = [
+            f"share it in a new run: gossamer run --model MODEL --data {data} --share-data --name NEW_NAME",
+            f"or write a new spec: gossamer train new new.toml --data {data} --share-data",
+        ]
+        if is_downloaded(self.run_folder, self.shared):
+            copy = shell.quote(str(self.run_folder / FOLDER))
+            fix = [
+                fix[0],
+                f"or keep what was learned: gossamer train continue more.toml --data {data} --share-data",
+                f"or go on sharing the old records: gossamer run --run {self.run_folder.name} --data {copy}",
+            ]
+        return DataError(
+            f"{printable_name(path)} differs from the data that this run shares",
+            why="a run's records cannot change, so members would still receive those that you have edited or removed",
+            fix=fix,
+        )
+
+    def _unavailable(self) -> DataError:
+        if self.shared.name:
+            return DataError(
                 f"the hub's copy of {self.shared.name} is not the data of this run",
-                why="its files do not have the hashes in the run spec",
+                why="its records do not have the hashes in the run spec",
                 fix=[
                     "join with an invite from a running member",
                     "or write a new spec: gossamer train new new.toml",
                 ],
             )
-        return pinned
+        return DataError(
+            "the data of this run is not on this machine"
+            if self.path is None
+            else f"{printable_name(self.path)} is not the data of this run",
+            why="the run spec identifies the records by hash, and no member is known that could send them",
+            fix=[
+                f"start it in the home in which its spec was written, with {self.shared.label} unchanged"
+                if self._is_mixed
+                else "pass the unchanged files that the spec was written for, and any --columns: --data PATH",
+                "or write a new spec: gossamer train new new.toml --data PATH --share-data",
+            ],
+        )
+
+    @property
+    def _runs_folder(self) -> Path:
+        return self.run_folder.parent
+
+    @property
+    def _is_mixed(self) -> bool:
+        return isinstance(self.shared, MixedSourceSpec)
+
+    @property
+    def _settings(self) -> NodeConfig:
+        return self.configured.config if self.configured else NodeConfig()
+
+    @property
+    def _keeps_copy(self) -> bool:
+        """Whether the user has chosen the run's own copy as its data."""
+        path = self.config.data_path
+        return path is not None and Path(os.path.realpath(path)).is_relative_to(self._runs_folder.resolve())
+
+    @property
+    def _own_path(self) -> Path | None:
+        """A downloaded slice of a data set counts as the user's files."""
+        if self.path is None or (name := HubName.of(self.path)) is None:
+            return self.path
+        return folder_of(name) if name.slice else None
+
+    @property
+    def _named_path(self) -> Path | None:
+        """The user's files if an option names them for this run."""
+        return None if self._is_mixed or self.path == self._settings.data_path else self._own_path
 
     @property
     def _source(self) -> Literal["text", "jsonl"]:

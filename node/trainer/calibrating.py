@@ -22,9 +22,11 @@ from gossamer.node.home.folder import Home
 from gossamer.node.runs.subspace_files import calibrated_earlier, store_subspace
 from gossamer.node.shared_data.from_hub import HubCopy
 from gossamer.node.shared_data.location import mixed_location, source_location
+from gossamer.node.shared_data.provenance import Provenance
 from gossamer.node.trainer.building import data_location, load_task
 from gossamer.node.trainer.other_ranks import use_device
 from gossamer.training.data.loading.location import DataLocation
+from gossamer.training.data.parsing.columns import Columns
 from gossamer.training.devices.allocator import release_unused_models
 from gossamer.training.devices.selection import resolve_device
 from gossamer.training.inner.memory.memory_plan import smaller_weights_remedy
@@ -99,6 +101,10 @@ def _founders_data(
         location = source_location(scratch, spec, shared)
         if not shared.streamed:
             path = HubCopy.of(shared).folder if shared.name else own and local_data(own)
-            location = replace(location, path=path, exclude=home.data_folder)
+            known = Provenance.of(home.runs_folder, shared)
+            if known and not (path and path.exists()):
+                path = known.originals.path
+            columns = known.originals.columns if known else location.columns or Columns.parse(config.columns)
+            location = replace(location, path=path, exclude=home.data_folder, columns=columns)
         locations.append(location)
     return mixed_location(spec, locations)

@@ -59,13 +59,15 @@ class SharedDataSpec(Section, frozen=True, kw_only=True):
     `epochs` holds for any number of members. This needs recipe 4 or later.
     """
     size_bytes: Annotated[int, Meta(ge=1, le=SHARED_BYTES_MAX)]
-    """The size of the files. A member downloads exactly this much, unless they are streamed."""
+    """The size of the shared records, which a member stores, or of the streamed files."""
     listing: Annotated[str, Meta(pattern=r"^[0-9a-f]{64}\Z")]
     """Hash of the list of the files and their hashes. Do not change it."""
     listing_bytes: Annotated[int, Meta(ge=1, le=LISTING_BYTES_MAX)]
     """Size of that list, in bytes. Do not change it."""
     columns: Annotated[tuple[Annotated[str, Meta(max_length=200)], ...], Meta(max_length=64)] = ()
-    """The column mapping, such as `["question=Frage"]`. It replaces each member's setting of that name."""
+    """The column mapping of a data set on the Hub, such as `["question=Frage"]`."""
+    fitted_to: Annotated[int, Meta(ge=1, le=1 << 24)] | UnsetType = UNSET
+    """The context for which the records were selected. Those that did not fit are not shared. Do not change it."""
     plain_completions: bool = False
     """Learn a prompt and its completion as one text. It replaces each member's setting of that name."""
     label: Annotated[str, Meta(min_length=1, max_length=LABEL_CHARACTERS_MAX)] | UnsetType = UNSET

@@ -13,15 +13,18 @@ import pyarrow
 import pyarrow.parquet
 import pytest
 import trio
+from msgspec import structs
 
 from gossamer.common.errors import DiskFull
 from gossamer.gossip.blobs.store import BlobStore
 from gossamer.node.downloads import files as model_files
 from gossamer.node.downloads.hub_data import HubDataError
+from gossamer.node.home.config import NodeConfig
+from gossamer.node.home.config_file import LoadedConfig
 from gossamer.node.home.disk import LocalDisk
 from gossamer.node.planning.data_files import data_spec, inspect_location
-from gossamer.node.planning.shared_data import DataToShare
-from gossamer.node.shared_data import pinning
+from gossamer.node.planning.shared_data import DataToShare, with_shared_data
+from gossamer.node.shared_data import records as shared_records
 from gossamer.node.shared_data.location import is_downloaded, shared_location
 from gossamer.node.shared_data.source import DataSource
 from gossamer.training.data.documents import DataError
@@ -76,7 +79,7 @@ class Member:
         self.spec, self.run_folder = spec, home / "runs" / run
         self.store = BlobStore(LocalDisk(self.run_folder), quota_bytes=1 << 20)
 
-    async def obtain(self, providers, path=None):
+    async def obtain(self, providers, path=None, columns=(), configured=None):
         await self.store.load()
         source = DataSource(
             spec=self.spec,
@@ -85,6 +88,8 @@ class Member:
             run_folder=self.run_folder,
             store=self.store,
             providers=providers,
+            config=NodeConfig(data_path=path, columns=columns),
+            configured=configured and LoadedConfig(configured, {}),
         )
         await source.download(await source.listing())
         return self
@@ -145,14 +150,15 @@ def data(tmp_path):
     return write(tmp_path / "mine", CHATS)
 
 
-async def test_the_column_mapping_travels_with_the_data(tmp_path, autojump_clock, inline):
+async def test_members_need_no_column_mapping(tmp_path, autojump_clock, inline):
     table = (
         write(tmp_path, {"a.csv": "Frage,Antwort\n" + "".join(f"Wer {n}?,Ich\n" for n in range(20))})
         / "a.csv"
     )
-    spec = sharing(table, Columns.parse(["question=Frage", "answer=Antwort"]))
+    spec = sharing(table, Columns.parse(columns := ("question=Frage", "answer=Antwort")))
+    assert not spec.shared_data.columns
     async with network() as (_, holders):
-        founder = await Member(tmp_path / "founder", spec).obtain(holders(), table)
+        founder = await Member(tmp_path / "founder", spec).obtain(holders(), table, columns)
     assert b"Wer 7?" in b"".join(founder.corpus())
 
 
@@ -164,8 +170,8 @@ async def test_any_member_serves_the_data_and_a_download_resumes(tmp_path, data,
             second = await Member(tmp_path / "second", spec).obtain(holders(ONE))
         shutil.copytree(tmp_path / "second", tmp_path / "third")
         third = Member(tmp_path / "third", spec)
-        file = third.run_folder / "data/train-00000.jsonl"
-        file.with_suffix(".jsonl.part").write_bytes(file.read_bytes()[: 2 * SEGMENT + 10])
+        file = third.run_folder / "data/train-00000.records"
+        file.with_suffix(".records.part").write_bytes(file.read_bytes()[: 2 * SEGMENT + 10])
         missing = file.stat().st_size - 2 * SEGMENT
         file.unlink()
         assert not is_downloaded(third.run_folder, spec.shared_data)
@@ -180,7 +186,7 @@ async def test_the_founder_keeps_a_copy_which_later_runs_reuse(tmp_path, data, a
     async with network() as (sim, holders):
         first = await Member(tmp_path / "home", spec).obtain(holders(), data)
         files = first.files()
-        write(data, {"chats/sft_train.jsonl": records(SECRET)})
+        shutil.rmtree(data)
         assert (await Member(tmp_path / "home", spec).obtain(holders(), data)).files() == files
         async with serving(sim, ONE, first):
             later = await Member(tmp_path / "home", spec, "later").obtain(providers := holders(ONE))
@@ -221,10 +227,9 @@ async def test_a_download_without_a_holder_or_without_space_ends_with_advice(
                 await Member(tmp_path / "full", spec).obtain(holders(ONE))
 
 
-@pytest.mark.parametrize(("limit", "problem"), [("SHARED_BYTES_MAX", "too large"), ("FILES_MAX", "too many")])
-def test_data_beyond_the_limits_is_not_shared(data, monkeypatch, limit, problem):
-    monkeypatch.setattr(pinning, limit, 1)
-    with pytest.raises(DataError, match=problem):
+def test_data_beyond_the_limit_is_not_shared(data, monkeypatch):
+    monkeypatch.setattr(shared_records, "SHARED_BYTES_MAX", 1)
+    with pytest.raises(DataError, match="too large"):
         sharing(data)
 
 
@@ -232,6 +237,7 @@ def test_a_small_file_cannot_expand_without_bound(tmp_path, monkeypatch):
     file = tmp_path / "a.parquet"
     pyarrow.parquet.write_table(pyarrow.table({"text": ["word " * 200] * 2000}), file, compression="zstd")
     spec = sharing(file)
+    spec = with_shared_data(spec, structs.replace(spec.shared_data, size_bytes=file.stat().st_size))
     monkeypatch.setattr(run_rules, "EXPANDED_BYTES_FREE", 0)
     with pytest.raises(DataError, match="far more text"):
         load_data(spec, file)
@@ -260,22 +266,20 @@ async def test_a_data_set_is_pinned_and_fetched_from_the_hub_or_from_members(
     async with network() as (sim, holders):
         with another_machine(tmp_path / "second", monkeypatch):
             founder = await Member(tmp_path / "founder", spec).obtain(holders())
-        assert founder.files() == {
-            "train-00000.jsonl": records("train").encode(),
-            "validation-00001.jsonl": records("validation").encode(),
-        }
+        assert sorted(founder.files()) == ["train-00000.records", "validation-00001.records"]
         async with serving(sim, ONE, founder):
             with another_machine(tmp_path / "third", monkeypatch) as hub:
                 direct = await Member(tmp_path / "direct", spec).obtain(providers := holders(ONE))
                 assert providers._fetcher.bytes_fetched.total() == shared.listing_bytes
-                assert all(
-                    path.startswith(f"/datasets/acme/chats/resolve/{COMMIT}/") for path in hub.requests
-                )
+                assert hub.requests
+                assert all(COMMIT in path for path in hub.requests)
+            with another_machine(tmp_path / "fourth", monkeypatch):
                 changed = {
                     name: text.replace("Yes", "No!") for name, text in REPOSITORIES["acme/chats"].items()
                 }
                 monkeypatch.setitem(REPOSITORIES, "acme/chats", changed)
                 deceived = await Member(tmp_path / "deceived", spec).obtain(holders(ONE))
+            with another_machine(tmp_path / "fifth", monkeypatch):
                 monkeypatch.delitem(REPOSITORIES, "acme/chats")
                 denied = await Member(tmp_path / "denied", spec).obtain(holders(ONE))
     assert direct.files() == deceived.files() == denied.files() == founder.files()
@@ -285,6 +289,6 @@ def test_a_config_and_a_split_are_pinned_and_unreadable_formats_refused(tmp_path
     monkeypatch.setitem(REPOSITORIES, "acme/pages", {"train.xml": "<a>text</a>"})
     with another_machine(tmp_path / "first", monkeypatch):
         shared = sharing(Path("acme/regions:south:b")).shared_data
-        assert (shared.config, shared.split, shared.size_bytes) == ("south", "b", len(records("south")))
+        assert (shared.config, shared.split) == ("south", "b")
         with pytest.raises(HubDataError, match="cannot be shared by name"):
             sharing(Path("acme/pages"))

@@ -13,10 +13,9 @@ from gossamer.common.limits import DEFAULT_LIMITS
 from gossamer.gossip.blobs.manifests import Blob
 from gossamer.node.downloads.providers import BaseProviders
 from gossamer.node.peers.contact import parse_bootstrap
-from gossamer.node.shared_data.pinning import pin_files, select_files
 from gossamer.p2p.identity.keys import Identity
 from gossamer.p2p.libp2p.transport import open_libp2p
-from gossamer.training.data.loading.location import DataLocation
+from tests.node.shared_data.written import write_records
 from tests.process.single_node import SingleNode
 from tests.process.swarm import SPEC, gossamer, until
 
@@ -30,7 +29,7 @@ async def test_own_data_is_not_served_and_join_names_the_data_to_bring(tmp_path:
     data, spec_file = tmp_path / "diary.txt", tmp_path / "run.toml"
     data.write_text("".join(f"On day {day}, {SECRET} {day**2}.\n" for day in range(3000)))
     spec_file.write_text(SPEC + 'data.source = "text"\n')
-    listing = pin_files(select_files("text", DataLocation(data))).listing
+    shareable = [file.read_bytes() for file in write_records(tmp_path / "other", "text", data).iterdir()]
     founder, listen = SingleNode(tmp_path, "founder"), f"/ip4/127.0.0.1/tcp/{free_ports(1)[0]}"
     address, volunteer = f"{listen}/p2p/{founder.peer}", tmp_path / "volunteer"
     with founder.running("--run", str(spec_file), "--no-private", "--data", str(data), "--listen", listen):
@@ -44,7 +43,7 @@ async def test_own_data_is_not_served_and_join_names_the_data_to_bring(tmp_path:
             asked = BaseProviders(
                 transport=transport, seeds=seeds, run=run, agent="test", limits=DEFAULT_LIMITS
             )
-            for content in (data.read_bytes(), listing.to_bytes()):
+            for content in (data.read_bytes(), *shareable):
                 with pytest.raises(GossamerError):
                     await asked.fetch_now(Blob.of(content).ref)
             assert founder.peer in transport.peers()

@@ -13,7 +13,6 @@ import pyarrow.parquet
 import pytest
 
 from gossamer.node.planning.data_files import inspect_data
-from gossamer.node.shared_data.pinning import pin_files, select_files
 from gossamer.training.data.documents import DataError, Text
 from gossamer.training.data.loading.corpus_files import SERIES_PROBES
 from gossamer.training.data.loading.location import DataLocation
@@ -21,6 +20,7 @@ from gossamer.training.data.loading.user_data import UserData
 from gossamer.training.data.read_report import ReadReport
 from gossamer.training.data.reading_rules import CURRENT_RULES, FOURTH_RULES, THIRD_RULES
 from gossamer.training.data.splits.held_out import Split
+from tests.node.shared_data.written import write_records
 from tests.training.both_readers import read_both_ways
 
 TEXTS = [f"Việt Nam {number}\n" for number in range(20)]
@@ -73,8 +73,7 @@ def test_the_founder_and_those_who_download_the_files_learn_only_the_texts(tmp_p
     own = write(tmp_path / "own", {name: LAYOUTS[name]})
     assert learned(own) == sorted(TEXTS)
     source = inspect_data(own).source
-    (shared,) = pin_files(select_files(source, DataLocation(own, rules=CURRENT_RULES))).listing.local_files
-    assert learned(write(tmp_path / "copy", {shared.name: LAYOUTS[name]}), source) == sorted(TEXTS)
+    assert learned(write_records(tmp_path / "home", source, own), source) == sorted(TEXTS)
 
 
 def test_earlier_recipes_keep_their_documents(tmp_path):

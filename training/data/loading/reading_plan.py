@@ -24,12 +24,14 @@ from gossamer.training.data.loading.corpus_files import (
 from gossamer.training.data.parsing.chat_exports import WHATSAPP_NOTE, is_whatsapp_export
 from gossamer.training.data.parsing.columns import Columns
 from gossamer.training.data.parsing.structured_files import TEXT_FORMATS, StructuredFiles, file_format
+from gossamer.training.data.prepared.files import PreparedFiles, is_prepared
+from gossamer.training.data.prepared.lines import RECORDS, TEXTS
 from gossamer.training.data.read_report import SkipReason
 from gossamer.training.data.reading_rules import ReadingRules
 from gossamer.training.data.splits.copies import identical_files
 from gossamer.training.data.splits.named_splits import NamedSplits, find_splits, without_saved_metadata
 
-Reader: TypeAlias = StructuredFiles | TextFiles
+Reader: TypeAlias = StructuredFiles | TextFiles | PreparedFiles
 
 RAW_RECORDS = 'records learned as plain text, keys and all (to avoid that, set data.source = "jsonl")'
 LEARNED_ANYWAY = {
@@ -78,6 +80,8 @@ def plan_reading(
             TextFiles(root, [file for file in files if not holds_records(file)], rules),
         ]
 
+    if files and is_prepared(files[0]):
+        return _prepared_plan(root, files)
     files = without_saved_metadata(files)
     left_out: dict[DataFile, SkipReason] = {}
     if rules.recognizes_corpora:
@@ -120,6 +124,20 @@ def plan_reading(
     )
 
 
+def _prepared_plan(root: Path, files: list[DataFile]) -> ReadingPlan:
+    train = [file for file in files if file.name.startswith("train")]
+    splits = NamedSplits(train, [file for file in files if file not in train], [])
+    return ReadingPlan(
+        splits, [PreparedFiles(root, train)], [PreparedFiles(root, splits.validation)], [], [], False, {}
+    )
+
+
+def reads_records(reader: Reader) -> bool:
+    return isinstance(reader, StructuredFiles) or any(
+        file.detected_format == RECORDS for file in reader.files
+    )
+
+
 def _unwanted(
     splits: NamedSplits, holds_records: Callable[[DataFile], bool], rules: ReadingRules
 ) -> dict[DataFile, SkipReason]:
@@ -137,6 +155,8 @@ def suitable_source(
     root: Path, files: list[DataFile], columns: Columns, rules: ReadingRules
 ) -> Literal["text", "jsonl"]:
     """Return the ``data.source`` that suits most bytes, ignoring media and markup."""
+    if files and is_prepared(files[0]):
+        return "text" if any(file.detected_format == TEXTS for file in files) else "jsonl"
     reader = StructuredFiles(root, [], columns, rules)
     if rules.recognizes_corpora:
         files = list(with_formats(files, reader))

@@ -10,8 +10,9 @@ from gossamer.training.data.documents import DataError, Document, document_bytes
 from gossamer.training.data.files.text_files import find_files
 from gossamer.training.data.loading.kinds import WANTED
 from gossamer.training.data.loading.location import DataLocation
-from gossamer.training.data.loading.reading_plan import Reader, ReadingPlan, plan_reading
-from gossamer.training.data.parsing.structured_files import StructuredFiles, format_of
+from gossamer.training.data.loading.reading_plan import Reader, ReadingPlan, plan_reading, reads_records
+from gossamer.training.data.parsing.structured_files import format_of
+from gossamer.training.data.prepared.files import prepared_files
 from gossamer.training.data.read_report import (
     Correction,
     ReadProgress,
@@ -37,13 +38,13 @@ class UserData:
                 ],
             )
         self.root = location.path
-        self.files = find_files(location.path, location.exclude, report)
+        self.files = prepared_files(location.path) or find_files(location.path, location.exclude, report)
         self._source = source
         self.location = location
 
     @property
     def has_records(self) -> bool:
-        return any(isinstance(reader, StructuredFiles) for reader in self._plan.train)
+        return any(map(reads_records, self._plan.train))
 
     @property
     def options(self) -> tuple[object, ...]:

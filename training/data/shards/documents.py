@@ -219,7 +219,7 @@ class ShardedData:
             Shards([file for file in files if file.split == split], location, self.store)
             for split in ("train", "validation")
         )
-        self.has_records = any(file.format != TEXT for file in files)
+        self.has_records = not all(file.is_plain_text for file in files)
         self.content = blake3(
             msgspec.msgpack.encode([(file.fingerprint, file.split, file.format == TEXT) for file in files])
         ).digest()

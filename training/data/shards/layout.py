@@ -52,7 +52,7 @@ class Extent(NamedTuple):
 
     @property
     def pieces(self) -> int:
-        size = TEXT_PIECE_BYTES if self.file.format == TEXT else RECORD_PIECE_BYTES
+        size = TEXT_PIECE_BYTES if self.file.is_plain_text else RECORD_PIECE_BYTES
         start, end = self.range_in(self.file.size)
         return -(-(end - start) // size)
 

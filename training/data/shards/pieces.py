@@ -17,6 +17,7 @@ from gossamer.training.data.parsing.record_tally import Entry, RecordTally
 from gossamer.training.data.parsing.record_values import UnusableExample
 from gossamer.training.data.parsing.records import BadAnswer, PreferenceData, RecordReader
 from gossamer.training.data.parsing.structured_files import COLUMNAR_FORMATS, parse_line, rows_of, unwrapped
+from gossamer.training.data.prepared.lines import RECORDS, TEXTS, parse_document
 from gossamer.training.data.read_report import ReadReport, SkipReason
 from gossamer.training.data.shards.layout import Extent
 from gossamer.training.data.shards.lines import text_between, whole_lines
@@ -39,7 +40,19 @@ class PieceReader:
 
     def documents(self, pieces: Sequence[int]) -> Iterator[Document]:
         """Raises DataError, NoExamples or one of ``READ_ERRORS``."""
+        if self._file.format in (RECORDS, TEXTS):
+            return self._prepared(pieces)
         return self._texts(pieces) if self._file.format == TEXT else self._records(pieces)
+
+    def _prepared(self, pieces: Sequence[int]) -> Iterator[Document]:
+        with self._open() as stream:
+            for piece in pieces:
+                _, data = whole_lines(stream, *self._extent.piece_in(piece, self._size), self._size)
+                for line in data.splitlines():
+                    if parsed := parse_document(line):
+                        yield parsed[0]
+                    else:
+                        self.report.skip(SkipReason.MALFORMED_EXAMPLE, self._file.name)
 
     def _texts(self, pieces: Sequence[int]) -> Iterator[Text]:
         extent = self._extent
@@ -53,8 +66,9 @@ class PieceReader:
             elif text:
                 self.tally.used += 1
                 ends = (extent.number + 1, piece + 1) == (extent.parts, extent.pieces)
-                whole = Text(text.replace("\r\n", "\n").replace("\r", "\n"), ends=ends)
-                yield from separated(whole, self.report, self._location.rules)
+                if "\r" in text:  # This search is far faster than that for a pair.
+                    text = text.replace("\r\n", "\n").replace("\r", "\n")
+                yield from separated(Text(text, ends=ends), self.report, self._location.rules)
 
     def _records(self, pieces: Sequence[int]) -> Iterator[Document]:
         if self._file.format in COLUMNAR_FORMATS:

@@ -21,15 +21,15 @@ from gossamer.training.data.files.encodings import (
 )
 from gossamer.training.data.files.fingerprints import BLOCK_BYTES, file_fingerprint, total_size
 from gossamer.training.data.files.remote import RemoteData
-from gossamer.training.data.files.text_files import DataFile, unreadable
+from gossamer.training.data.files.text_files import DataFile, TextFiles, unreadable
 from gossamer.training.data.loading.user_data import UserData
 from gossamer.training.data.parsing.structured_files import (
     JSON_FORMATS,
-    StructuredFiles,
     file_format,
     format_of,
     is_json_lines,
 )
+from gossamer.training.data.prepared.lines import RECORDS, TEXTS
 from gossamer.training.data.read_report import ReadReport, SkipReason, printable_name
 from gossamer.training.data.reading_rules import ReadingRules
 
@@ -52,6 +52,10 @@ class SourceFile:
     local: DataFile | None
     open: Callable[[], BinaryIO]
     """Raises DataError if the file is gone or has changed."""
+
+    @property
+    def is_plain_text(self) -> bool:
+        return self.format in (TEXT, TEXTS)
 
     @property
     def is_read_in_place(self) -> bool:
@@ -105,6 +109,8 @@ def remote_sources(remote: RemoteData) -> list[SourceFile]:
 
 def access_of(path: Path, format_: str) -> Access:
     """Judge a file by its first bytes."""
+    if format_ in (RECORDS, TEXTS):
+        return "lines"
     with suppress(OSError), path.open("rb") as stream:
         head = stream.read(BLOCK_BYTES)
         if format_ == ".parquet" and head.startswith(b"PAR1"):
@@ -129,7 +135,7 @@ def usable_files(
 ) -> Iterator[tuple[Literal["train", "validation"], DataFile, str]]:
     for split, reader in data.readers():
         for file in reader.files:
-            format_ = file_format(file) if isinstance(reader, StructuredFiles) else TEXT
+            format_ = TEXT if isinstance(reader, TextFiles) else file_format(file)
             if file.size <= 0:
                 report.skip(SkipReason.EMPTY, file.name)
             elif format_ is None:

@@ -33,17 +33,17 @@ def test_the_plan_pins_each_source_and_gives_its_epochs(gossamer, home):
     )
     assert done.code == ExitCode.OK, done.err
     assert [tuple(each.values()) for each in json.loads(done.out)["mix"]] == [
-        ("a.csv", 0.8, pytest.approx(2, rel=0.15)),
-        ("b.jsonl", 0.2, pytest.approx(1, rel=0.15)),
+        ("source 1", 0.8, pytest.approx(2, rel=0.15)),
+        ("source 2", 0.2, pytest.approx(1, rel=0.15)),
     ]
     spec, text = load_run_spec(Path("run.toml")), Path("run.toml").read_text()
-    assert [source.columns for source, _ in spec.shared_sources] == [("text=Satz",), ()]
+    assert not any(name in text for name in ("a.csv", "b.jsonl", "Satz"))
     assert origin_of(home, spec.mixed_sources[0]) == Path("b.jsonl").absolute()
     assert not with_shared_data(spec, None).mixed_sources
     for old, new, problem in [
         (f"recipe = {spec.recipe}", "recipe = 3", "recipe"),
         ("share = 0.2", "share = 0.9999", "first source"),
-        ('"b.jsonl"', '"a.csv"', "label"),
+        ('"source 2"', '"source 1"', "label"),
         (spec.mixed_sources[0].listing, spec.shared_data.listing, "same files"),
     ]:
         with pytest.raises(SpecError) as caught:

@@ -63,6 +63,7 @@ def trained(gossamer, home):
         run_folder=folder,
         store=store,
         providers=None,
+        config=NodeConfig(data_path=Path("Fragen.csv")),
     )
 
     async def train():
@@ -91,13 +92,10 @@ def test_data_is_shared_only_on_request(gossamer):
     Path("run.toml").unlink()
     spec, out = written(gossamer, "new", "run.toml", *DATA, "--share-data")
     shared = spec.shared_data
-    assert (spec.name, shared.description) == ("gpt-fragen", "900 conversations")
-    assert (shared.size_bytes, shared.columns) == (
-        Path("Fragen.csv").stat().st_size,
-        tuple(DATA[3].split(",")),
-    )
+    assert (spec.name, shared.description) == ("run", "900 conversations")
+    assert not any(word in Path("run.toml").read_text().lower() for word in ("frage", "antwort"))
     assert "anyone who can join the run can download" in out
-    assert out.endswith("gossamer run --run run.toml --data Fragen.csv")
+    assert out.endswith(f"gossamer run --run run.toml {' '.join(DATA)}")
     assert "# Anyone who can join the run can download this data" in Path("run.toml").read_text()
 
 
@@ -163,7 +161,7 @@ def test_a_continued_run_shares_the_same_data_and_other_data_only_on_request(gos
     assert private.shared_data is None
     assert "unless you add --share-data" in out
     other, _ = written(gossamer, "continue", "d.toml", "--data", "notes.txt", "--share-data")
-    assert (other.shared_data.size_bytes, other.shared_data.columns) == (Path("notes.txt").stat().st_size, ())
+    assert other.shared_data.description == "1 text"
 
 
 def test_the_invite_says_that_the_data_is_shared(gossamer, home, trained):

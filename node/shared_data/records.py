@@ -1,0 +1,186 @@
+"""Writes the records that a run shares. They are the only form in which data leaves a machine.
+
+The files wait in the home until a node moves them into the folder of their run, whose id is not yet known.
+"""
+
+from __future__ import annotations
+
+import errno
+import shutil
+import tempfile
+from collections.abc import Iterator
+from contextlib import ExitStack, closing, contextmanager
+from dataclasses import dataclass
+from pathlib import Path
+from typing import TYPE_CHECKING, BinaryIO, cast
+
+import structlog
+
+from gossamer.common.errors import DiskFull
+from gossamer.common.formatting import format_bytes
+from gossamer.common.system.access import create_private_folder
+from gossamer.common.system.files import replace
+from gossamer.gossip.blobs.manifests import Blob
+from gossamer.node.downloads.files import segment_hashes
+from gossamer.node.shared_data.listing import Format, ListedFile, Listing, Split
+from gossamer.node.shared_data.provenance import FOLDER, ContentHash, Originals, Provenance
+from gossamer.training.data.documents import DataError
+from gossamer.training.data.prepared.lines import line_of
+from gossamer.training.data.read_report import ReadProgress, ReadReport, printable_name
+from gossamer.training.data.shards.store import MAKE_ROOM
+from gossamer.training.spec.models import HuggingFaceSpec
+from gossamer.training.spec.run_spec import RunSpec
+from gossamer.training.spec.shared_data import SHARED_BYTES_MAX, SOURCES_MAX, SharedDataSpec
+
+if TYPE_CHECKING:
+    from gossamer.node.shared_data.trimming import Trimmer
+    from gossamer.training.models.pretrained import Pretrained
+
+LISTING_FILE = "listing"
+PREPARING = "preparing the records to share"
+
+log = structlog.get_logger()
+
+
+class OtherRecords(DataError):
+    """The files do not give the records that a run spec pins."""
+
+
+@dataclass(frozen=True, slots=True)
+class RecordWriter:
+    """``pretrained`` and ``context`` decide what the run's model can learn, if it has a tokenizer."""
+
+    runs_folder: Path
+    spec: RunSpec
+    pretrained: Pretrained | None
+    context: int | None
+    plain_completions: bool
+
+    def write(
+        self, originals: Originals, *, is_own: bool, expected: SharedDataSpec | None = None
+    ) -> SharedDataSpec:
+        """Write the records to their ``waiting_folder``, and return the section that pins them.
+
+        Raises GossamerError, and OtherRecords if they are not the ``expected`` ones.
+        """
+        log.info(PREPARING, activity=True)
+        stamp, content, report = originals.stamp(self.runs_folder), ContentHash(), ReadReport()
+        with _scratch_folder(self.runs_folder / FOLDER) as folder:
+            listing = self._write_files(originals, folder, content, report, expected)
+            (folder / LISTING_FILE).write_bytes(data := listing.to_bytes())
+            ref = Blob.of(data).ref
+            section = SharedDataSpec(size_bytes=listing.size, listing=ref.root.hex(), listing_bytes=ref.size)
+            if expected and expected.listing != section.listing:
+                raise _other_records()
+            discard_waiting(self.runs_folder, section)
+            replace(folder, waiting_folder(self.runs_folder, section))
+        if is_own:
+            Provenance(originals, stamp, content.digest()).store(self.runs_folder, section)
+        if report.skipped:
+            log.info("not shared", left_out=report.skipped, brief=[("not sent", report.skipped)])
+        return section
+
+    def _write_files(
+        self,
+        originals: Originals,
+        folder: Path,
+        content: ContentHash,
+        report: ReadReport,
+        expected: SharedDataSpec | None,
+    ) -> Listing:
+        streams: dict[tuple[Split, str], BinaryIO] = {}
+        size, progress = 0, ReadProgress(PREPARING)
+        with ExitStack() as stack:
+            trimmer = None
+            for batch in originals.batches(self.runs_folder, report):
+                content.add(batch)
+                lines = batch.lines
+                if batch.documents and (trimmer := trimmer or self._trimmer(stack)):
+                    lines = list(map(line_of, trimmer.trim(batch.documents, report)))
+                if lines and (key := (batch.split, batch.suffix)) not in streams:
+                    streams[key] = stack.enter_context((folder / "".join(key)).open("wb"))
+                written = sum(streams[key].write(line) for line in lines)
+                progress.add(written)
+                size += written
+                if expected and size > expected.size_bytes:
+                    raise _other_records()
+                check_shareable(size)
+            if trimmer:
+                trimmer.finish()
+        if not any(split == "train" for split, _ in streams):
+            raise DataError(
+                f"there is nothing to train on in {printable_name(originals.path)}",
+                why=f"left out: {report.skipped}" if report.skipped else "it is empty",
+                fix="see how it is read: gossamer data show --model MODEL --data PATH",
+            )
+        return _listed(folder, sorted(streams))
+
+    def _trimmer(self, stack: ExitStack) -> Trimmer | None:
+        """These imports are slow, and plain text does not need them."""
+        from gossamer.node.shared_data.trimming import ByteTrimmer, TokenTrimmer
+
+        if not isinstance(self.spec.model, HuggingFaceSpec):
+            return ByteTrimmer()
+        if self.pretrained is None or self.context is None:
+            return None
+        from gossamer.training.tokens.tokenization import ModelEncoder
+
+        encoder = ModelEncoder(self.pretrained, plain_completions=self.plain_completions)
+        return TokenTrimmer(stack.enter_context(closing(encoder)), self.context)
+
+
+def _listed(folder: Path, kinds: list[tuple[Split, str]]) -> Listing:
+    """Hash the files, and give them the names that they have in every member's folder."""
+    paths, files = [folder / "".join(kind) for kind in kinds], []
+    for path, (split, suffix) in zip(paths, kinds, strict=True):
+        segments = segment_hashes(path, size := path.stat().st_size)
+        files.append(ListedFile(split=split, format=cast(Format, suffix), size=size, segments=segments))
+    listing = Listing(tuple(files))
+    for path, file in zip(paths, listing.local_files, strict=True):
+        replace(path, folder / file.name)
+    return listing
+
+
+def waiting_folder(runs_folder: Path, shared: SharedDataSpec) -> Path:
+    return runs_folder / FOLDER / shared.listing[:32]
+
+
+def discard_waiting(runs_folder: Path, shared: SharedDataSpec) -> None:
+    shutil.rmtree(waiting_folder(runs_folder, shared), ignore_errors=True)
+
+
+@contextmanager
+def _scratch_folder(parent: Path) -> Iterator[Path]:
+    """Also delete the oldest records of runs that never started. They can be written again."""
+    try:
+        for folder in (parent.parents[1], parent.parent, parent):
+            create_private_folder(folder)
+        earlier = sorted(filter(Path.is_dir, parent.iterdir()), key=lambda each: -each.stat().st_mtime_ns)
+        for folder in earlier[SOURCES_MAX - 1 :]:
+            shutil.rmtree(folder, ignore_errors=True)
+        with tempfile.TemporaryDirectory(dir=parent, ignore_cleanup_errors=True) as scratch:
+            create_private_folder(folder := Path(scratch, "records"))
+            yield folder
+    except OSError as error:
+        if error.errno in (errno.ENOSPC, errno.EDQUOT):
+            why = f"the records that the run shares are written to {parent}"
+            raise DiskFull("not enough disk space for the data", why=why, fix=MAKE_ROOM) from error
+        raise DataError(
+            f"cannot write to {printable_name(parent)}: {error.strerror}",
+            why="the records that the run shares are stored there",
+            fix="choose another folder: --home PATH",
+        ) from error
+
+
+def check_shareable(size: int) -> None:
+    """Raise DataError if a run cannot share this many bytes."""
+    if size > SHARED_BYTES_MAX:
+        raise DataError(
+            "the data is too large to share",
+            why=f"every member downloads all of it, and the limit is {format_bytes(SHARED_BYTES_MAX)}",
+            fix=["share some of its files, or a smaller config or split", "or leave out --share-data"],
+        )
+
+
+def _other_records() -> OtherRecords:
+    return OtherRecords("its records differ from the run's")
