@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Iterable
 from dataclasses import dataclass
+from itertools import chain
 from typing import Any
 
 OCCURRENCES_MIN = 2
@@ -21,9 +22,9 @@ class TokenCounts:
     @classmethod
     def of(cls, texts: Iterable[str], tokenizer: Any) -> TokenCounts:
         distinct = list(dict.fromkeys(texts))
-        encoded = tokenizer.encode_batch(distinct, add_special_tokens=False)
+        encoded = tokenizer.encode_batch_fast(distinct, add_special_tokens=False)
         return cls(
-            Counter(token for each in encoded for token in each.ids),
+            Counter(chain.from_iterable(each.ids for each in encoded)),
             sum(len(text.encode()) for text in distinct),
             frozenset(tokenizer.get_added_tokens_decoder()),
         )

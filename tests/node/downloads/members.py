@@ -31,6 +31,12 @@ async def _run_inline(function: Callable[..., T], *args: object, **_: object) ->
     return function(*args)
 
 
+def avoid_threads(monkeypatch) -> None:
+    """Virtual time does not wait for threads."""
+    monkeypatch.setattr(trio.to_thread, "run_sync", _run_inline)
+    monkeypatch.setattr(trio.from_thread, "run_sync", lambda function, *arguments: function(*arguments))
+
+
 class Member:
     """A run's folder and its store."""
 

@@ -12,7 +12,6 @@ from types import SimpleNamespace
 import pyarrow
 import pyarrow.parquet
 import pytest
-import trio
 from msgspec import structs
 
 from gossamer.common.errors import DiskFull
@@ -44,18 +43,6 @@ SECRET = "hunter2"
 @pytest.fixture(autouse=True)
 def _small_segments(monkeypatch):
     monkeypatch.setattr(model_files, "SEGMENT_BYTES", SEGMENT)
-
-
-@pytest.fixture
-def inline(monkeypatch):
-    """Avoid threads, which virtual time does not wait for."""
-
-    async def run_inline(function, *arguments, **_):
-        await trio.lowlevel.checkpoint()
-        return function(*arguments)
-
-    monkeypatch.setattr(trio.to_thread, "run_sync", run_inline)
-    monkeypatch.setattr(trio.from_thread, "run_sync", lambda function, *arguments: function(*arguments))
 
 
 def write(folder, files):

@@ -114,9 +114,9 @@ async def test_three_members_keep_the_shares_across_a_restart(planned, tmp_path)
                     await stop(node)
     for sources in (status.result.sources for status in statuses):
         assert [(each.label, each.share) for each in sources] == [
-            ("files.jsonl", 0.8),
+            ("source 1", 0.8),
             ("acme/lines", 0.2),
-            ("notes.txt", 0),
+            ("source 3", 0),
         ]
         assert [each.loss_before for each in sources] == pytest.approx(
             [each.loss_before for each in statuses[0].result.sources]

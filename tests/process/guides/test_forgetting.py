@@ -38,7 +38,7 @@ async def test_the_general_text_follows_a_mixture_in_every_report(tmp_path, monk
         await until([node], lambda statuses: statuses[0].step > 0)
     with node.running():
         (status,) = await until([node], lambda statuses: statuses[0].result is not None)
-    assert [each.label for each in status.result.sources] == ["file.jsonl", "note.jsonl", "general text"]
+    assert [each.label for each in status.result.sources] == ["source 1", "source 2", "general text"]
     general = status.result.sources[-1]
     losses = f"{general.loss_before:.4f} before, {general.loss_after:.4f} after"
 

@@ -14,6 +14,7 @@ from torch.testing import assert_close
 from gossamer.common.formatting import format_bytes
 from gossamer.gossip.merge.rounds.adopter import UPDATES_RETAINED_MAX
 from gossamer.node.daemon.control.socket import MergeNow, ask
+from gossamer.node.runs.past_runs import past_runs
 from gossamer.training.codecs.registry import UPDATE_CODECS
 from gossamer.training.outer.partitions import PARTITIONS_MAX
 from gossamer.training.outer.state import state_bytes
@@ -107,7 +108,7 @@ async def test_a_late_friend_resumes_its_download_and_contributes(spaces, reques
         last = height(await status_when(ada, height))
         print(f"killed at {killed.arrival.text}, after merges {first} to {last}")
         assert (killed.step, killed.last_merge) == (begun.step, None)
-        assert costs["download"] == state + Path("days.txt").stat().st_size
+        assert costs["download"] == state + past_runs(ada.home)[0].spec.shared_data.size_bytes
         assert "fetching the model" not in (bo.home.logs_folder / "node.log").read_text()
 
         request.getfixturevalue("fresh_interpreters")  # The memory of the next node is reported.

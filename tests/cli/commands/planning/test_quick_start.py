@@ -216,3 +216,14 @@ def test_one_byte_mode_is_used_only_if_the_command_says_so(gossamer, starts):
         gossamer(*START, *options)
     assert [bool(each.spec.one_byte) for each in starts] == [True, False, True]
     assert starts[2].spec == starts[0].spec
+
+
+def test_repeating_it_on_edited_shared_data_starts_another_run(gossamer, starts, monkeypatch):
+    monkeypatch.setattr(step_time, "median_s", lambda *_: 0.1)
+    command, file = (*START, "--share-data", "--context", "16", "--steps", "30"), Path("notes.txt")
+    text = file.read_text()
+    for content in (text + "swordfish\n", text + "swordfish\n", text, text):
+        file.write_text(content)
+        done = gossamer(*command)
+        assert (done.code, "options differ" in done.err) == (ExitCode.OK, False), done.err
+    assert [start.spec.name for start in starts] == ["my-model", "my-model", "my-model-2", "my-model-2"]

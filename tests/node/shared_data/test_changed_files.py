@@ -1,0 +1,148 @@
+"""A founder stops serving records that its files no longer have. Nothing else about files stops a run."""
+
+import contextlib
+import os
+import shutil
+
+import pytest
+from msgspec import structs
+
+from gossamer.gossip.blobs.manifests import Blob
+from gossamer.node.downloads.files import segment_hashes, segments_of
+from gossamer.node.home.config import NodeConfig
+from gossamer.node.home.folder import Home
+from gossamer.node.planning.shared_data import with_shared_data
+from gossamer.node.runs.run_options import OPTIONS_FILE, RunOptions
+from gossamer.node.shared_data.listing import ListedFile, Listing, listing_ref
+from gossamer.training.data.documents import DataError
+from gossamer.training.spec.run_spec import run_id
+from tests.node.downloads.members import ONE, network, serving
+from tests.node.shared_data.test_source import Member, sharing, write
+
+pytestmark = pytest.mark.usefixtures("inline")
+
+ROWS = "".join(f"Where is box {n}?,In the attic.,Shelf {n},{n}@example.org\n" for n in range(30))
+TABLE = "question,answer,context,email\n" + ROWS
+SECRET = "How does the safe open?,With swordfish.,,\n"
+
+
+@pytest.fixture
+def data(tmp_path):
+    return write(tmp_path / "mine", {"a.csv": TABLE + SECRET, "b.csv": TABLE.replace("box", "bag")})
+
+
+@pytest.fixture
+async def start(tmp_path, data, inline):
+    """Found a run, and return the call that starts its founder again."""
+    spec = sharing(data)
+
+    async def start(*arguments, **options):
+        async with network() as (_, holders):
+            return await Member(tmp_path / "home", spec).obtain(holders(), *arguments, **options)
+
+    await start(data)
+    return start
+
+
+EDITS = {
+    "a row is deleted": lambda data: write(data, {"a.csv": TABLE}),
+    "a file is deleted": lambda data: (data / "a.csv").unlink(),
+    "all rows are deleted": lambda data: write(data, {"a.csv": "", "b.csv": ""}),
+    "a word is replaced": lambda data: write(
+        data, {"a.csv": TABLE + SECRET.replace("swordfish", "XXXXXXXXX")}
+    ),
+}
+
+
+@pytest.mark.parametrize("edit", EDITS.values(), ids=EDITS)
+async def test_edited_files_stop_the_start_until_the_old_records_are_chosen(
+    autojump_clock, start, data, edit
+):
+    copy = (await start(data)).run_folder / "data"
+    edit(data)
+    for path in (data, None, data.with_name("gone")):
+        with pytest.raises(DataError, match="differs from the data") as refused:
+            await start(path)
+    assert all(text in refused.value.fix for text in ("--share-data", str(copy)))
+    assert b"swordfish" in b"".join((await start(copy)).files().values())
+
+
+async def test_a_cleaned_copy_and_a_newly_ignored_column_count_as_changes(
+    autojump_clock, start, data, tmp_path
+):
+    with pytest.raises(DataError, match="differs from the data"):
+        await start(write(tmp_path / "clean", {"a.csv": TABLE}))
+    with pytest.raises(DataError, match="differs from the data"):
+        await start(data, ("ignore=context",))
+
+
+HARMLESS = {
+    "touched": lambda data: os.utime(data / "a.csv", (1, 1)),
+    "renamed": lambda data: (data / "a.csv").rename(data / "c.csv"),
+    "removed": shutil.rmtree,
+    "unplugged": lambda data: (shutil.rmtree(data), data.mkdir()),
+    "ignored column edited": lambda data: write(data, {"a.csv": TABLE.replace("example", "other") + SECRET}),
+    "photo added": lambda data: write(data, {"a.png": b"\x89PNG\0\0\0"}),
+}
+
+
+@pytest.mark.parametrize("change", HARMLESS.values(), ids=HARMLESS)
+async def test_the_same_records_or_none_do_not_stop_the_run(autojump_clock, start, data, change):
+    files = (await start(data)).files()
+    change(data)
+    assert (await start(data)).files() == files
+
+
+async def test_moved_files_are_followed(autojump_clock, start, data):
+    await start(moved := data.rename(data.with_name("moved")))
+    write(moved, {"a.csv": TABLE})
+    with pytest.raises(DataError, match="moved differs"):
+        await start()
+
+
+async def test_settings_for_other_runs_and_a_friends_data_stop_nothing(autojump_clock, start, data, tmp_path):
+    other, columns = write(tmp_path / "other", {"a.csv": TABLE}), ("text=email",)
+    founder = await start(other, columns, NodeConfig(data_path=other, columns=columns))
+    async with network() as (sim, holders), serving(sim, ONE, founder):
+        for text in (TABLE, TABLE + "Who?,Me.,,\n"):
+            friend = Member(tmp_path / "friend", founder.spec)
+            await friend.obtain(holders(ONE), write(other, {"a.csv": text}))
+            assert friend.files() == founder.files()
+
+
+async def test_a_trainer_that_restarts_does_not_end_a_running_node(autojump_clock, start, data):
+    founder = await start(data)
+    write(data, {"a.csv": TABLE})
+    async with network() as (_, holders):
+        await founder.obtain(holders(), data)
+    assert founder.store.holds(listing_ref(founder.spec.shared_data))
+
+
+@pytest.mark.parametrize("is_founder", [True, False])
+async def test_a_run_of_whole_files_resumes_unless_its_founder_has_edited_them(
+    autojump_clock, tmp_path, data, is_founder
+):
+    file, spec = data / "a.csv", sharing(data)
+    size = file.stat().st_size
+    listing = Listing(
+        (ListedFile(split="train", format=".csv", size=size, segments=segment_hashes(file, size)),)
+    )
+    ref = Blob.of(listing.to_bytes()).ref
+    pinned = structs.replace(
+        spec.shared_data, size_bytes=size, listing=ref.root.hex(), listing_bytes=ref.size
+    )
+    spec = with_shared_data(spec, pinned)
+
+    def member():
+        return Member(tmp_path / "home", spec, Home.at(tmp_path).run_folder(run_id(spec)).name)
+
+    await member().store.put(listing.to_bytes(), owner="base", sync=True)
+    write(member().run_folder, {OPTIONS_FILE: RunOptions(spec_file="ab" * is_founder).to_bytes()})
+    write(data, {".gitignore": "a.csv\n"})
+    async with network() as (_, holders):
+        assert (await member().obtain(holders(), data)).files() == {"train-00000.csv": file.read_bytes()}
+        write(data, {"a.csv": TABLE})
+        restarted = member()
+        with pytest.raises(DataError, match="differs") if is_founder else contextlib.nullcontext():
+            await restarted.obtain(holders(), data)
+    assert restarted.store.holds(segments_of(listing.local_files[0])[0].ref) != is_founder
