@@ -67,7 +67,7 @@ def test_weights_that_start_at_zero_hide_nothing(monkeypatch):
         check_new_model(config("bert"))
 
 
-@pytest.mark.parametrize("is_decoder", [False, True])
-def test_the_trainer_warns_of_an_existing_model_that_is_not_causal(log_entries, is_decoder):
-    take_packed_inputs(huggingface.build(config("bert", is_decoder=is_decoder), torch.device("cpu")).eval())
-    assert any("is_decoder" in entry.get("fix", "") for entry in log_entries) != is_decoder
+def test_the_trainer_refuses_an_existing_model_that_is_not_causal():
+    take_packed_inputs(huggingface.build(config("bert", is_decoder=True), torch.device("cpu")).eval())
+    with pytest.raises(PretrainedError, match="is_decoder must be true"):
+        take_packed_inputs(huggingface.build(config("bert"), torch.device("cpu")).eval())

@@ -23,6 +23,7 @@ from torch import Tensor, nn
 
 from gossamer.training.devices.agreement import reason_of
 from gossamer.training.models.definition.config_faults import causal_setting
+from gossamer.training.models.definition.pretrained_config import faulty_config
 from gossamer.training.models.forward.grouped_attention import repeat_grouped_heads
 from gossamer.training.models.forward.head_product import use_head_product
 from gossamer.training.models.forward.output_head import OutputHead, probe_output_head
@@ -79,7 +80,10 @@ def take_packed_inputs(model: Any) -> None:
 
 
 def probe_packing(model: Any) -> None:
-    """Test whether ``model`` isolates packed documents, and from now on run them separately unless it does."""
+    """Test whether ``model`` isolates packed documents, and from now on run them separately unless it does.
+
+    Raises PretrainedError if it sees later tokens, because its loss would be meaningless.
+    """
     forward = model.forward
     try:
         forward.packs = forward.isolates_documents()
@@ -92,10 +96,7 @@ def probe_packing(model: Any) -> None:
         forward.packs = False
     setting = causal_setting(model.config.to_dict())
     if setting and not forward.packs and sees_later_tokens(*influence_on_first_half(model)):
-        log.warning(
-            "this model sees the tokens that it should predict, so its loss is meaningless",
-            fix=f"start a new run after correcting its config.json: {setting}",
-        )
+        raise faulty_config(f"the model sees the tokens that it should predict: {setting}")
 
 
 def probe_unmasked_attention(model: Any) -> str | None:
