@@ -169,17 +169,6 @@ def similar_run(home: Home, request: RunRequest) -> str | None:
     return next((file.stem for file in similar), None)
 
 
-def private_run_on(home: Home, request: RunRequest) -> str | None:
-    """Return the name of the newest spec with differential privacy and the data of ``request``."""
-    note = _Note.of(request)
-    for file, earlier in _written(home):
-        if "--epsilon" in earlier.options and msgspec.structs.replace(earlier, model=note.model).has_task_of(
-            note
-        ):
-            return file.stem
-    return None
-
-
 def run_without_data(home: Home, request: RunRequest) -> str | None:
     """Return the name of the newest spec with the model of ``request`` whose data is no longer where it was."""
     for file, earlier in _written(home):

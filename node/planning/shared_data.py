@@ -6,7 +6,6 @@ import tempfile
 from dataclasses import dataclass, replace
 from pathlib import Path
 
-import structlog
 from msgspec import UNSET, convert, structs, to_builtins
 
 from gossamer.common.errors import UsageError
@@ -25,8 +24,6 @@ from gossamer.training.spec.run_spec import RunSpec
 from gossamer.training.spec.sections import JsonlDataSpec, TextDataSpec
 from gossamer.training.spec.shared_data import SharedDataSpec
 from gossamer.training.tokens.run_rules import with_run_rules
-
-log = structlog.get_logger()
 
 
 @dataclass(frozen=True, slots=True)
@@ -50,14 +47,8 @@ class DataToShare:
         pinned = name._replace(revision=found.commit)
         if stream := HubStream.of(name, found):
             return cls(stream.store(pinned), pinned, stream)
-        if name.slice:
+        if name.slice or found.reader_options:  # Only the datasets library applies these.
             return cls(local_data(data))
-        if found.reader_options:
-            log.warning(
-                "the data set's files are read as they are, without the options in its card",
-                options=", ".join(found.reader_options),
-                fix=f'to apply them, share a converted copy: --data "{name.with_split}[:]"',
-            )
         copy = HubCopy.download(name, found)
         return cls(copy.folder, pinned, copy)
 

@@ -305,10 +305,9 @@ class DataSource:
 
     @property
     def _own_path(self) -> Path | None:
-        """A downloaded slice of a data set counts as the user's files."""
-        if self.path is None or (name := HubName.of(self.path)) is None:
-            return self.path
-        return folder_of(name) if name.slice else None
+        """What the datasets library has made of a data set counts as the user's files."""
+        name = self.path and HubName.of(self.path)
+        return folder_of(name) if name else self.path
 
     @property
     def _named_path(self) -> Path | None:

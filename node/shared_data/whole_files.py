@@ -24,7 +24,8 @@ def find_listed(listing: Listing, root: Path) -> dict[int, Path] | None:
         return None
     if not read:
         return None
-    wanted, found = defaultdict(list), {}
+    wanted = defaultdict(list)
+    found: dict[int, Path] = {}
     for number, file in enumerate(listing.files):
         wanted[file.size, file.segments].append(number)
     sizes = {size for size, _ in wanted}

@@ -279,3 +279,25 @@ def test_a_config_and_a_split_are_pinned_and_unreadable_formats_refused(tmp_path
         assert (shared.config, shared.split) == ("south", "b")
         with pytest.raises(HubDataError, match="cannot be shared by name"):
             sharing(Path("acme/pages"))
+
+
+async def test_members_pass_on_only_the_records_of_a_data_set(tmp_path, monkeypatch, autojump_clock, inline):
+    table = "question,answer,email\n" + "".join(f"Who is {n}?,Me,{SECRET}\n" for n in range(20))
+    monkeypatch.setitem(REPOSITORIES, "acme/table", {"train.csv": table})
+    async with network() as (_, holders):
+        with another_machine(tmp_path / "first", monkeypatch):
+            member = await Member(tmp_path / "member", sharing(Path("acme/table"))).obtain(holders())
+    (content,) = member.files().values()
+    assert (b"Who is 7?" in content, SECRET.encode() in content) == (True, False)
+
+
+async def test_the_options_in_a_card_apply_to_shared_data(tmp_path, monkeypatch, autojump_clock, inline):
+    card = "---\nconfigs:\n- {config_name: default, data_files: train.csv, skiprows: [1]}\n---\n"
+    table = f"question,answer\nWho?,{SECRET}\n" + "".join(f"Who is {n}?,Me\n" for n in range(20))
+    monkeypatch.setitem(REPOSITORIES, "acme/table", {"README.md": card, "train.csv": table})
+    async with network() as (_, holders):
+        with another_machine(tmp_path / "first", monkeypatch):
+            name = Path("acme/table")
+            founder = await Member(tmp_path / "founder", sharing(name)).obtain(holders(), name)
+    (content,) = founder.files().values()
+    assert (b"Who is 7?" in content, SECRET.encode() in content) == (True, False)
