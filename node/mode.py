@@ -15,6 +15,8 @@ from torch import Tensor
 from gossamer.gossip.membership.members import Member
 from gossamer.gossip.membership.messages import Heartbeat
 from gossamer.gossip.merge.history.chain import MergeChain
+from gossamer.node.curve.choice import chosen_best
+from gossamer.node.curve.history import BestMerge
 from gossamer.node.model.weights import Provenance, Weights, WeightsKind
 from gossamer.node.status import (
     FinishVotes,
@@ -124,3 +126,9 @@ class Mode(Protocol):
 
     async def verify_logs(self) -> LogVerification:
         """Verify all probe batches again, and check that the weights match them."""
+
+
+def chosen_best_of(mode: Mode) -> BestMerge | None:
+    """Return the best merge if it is the run's model instead of the last one."""
+    chain = mode.merge_chain()
+    return None if chain is None else chosen_best(mode.provenance("live").curve, chain)

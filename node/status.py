@@ -271,12 +271,15 @@ class RunResult(msgspec.Struct, frozen=True, kw_only=True):
     """The remedy, if the loss on general text rose clearly."""
     privacy_text: str = ""
     """Each member's spent privacy budget."""
+    choice_text: str = ""
+    """Set if the losses are those of the best merge, because it is clearly better than the last."""
 
     def rows(self) -> list[tuple[str, str]]:
         """Return the labels and sentences that a terminal shows."""
         rows = [
             ("result", self.verdict_text),
             ("loss", self.loss_text),
+            ("merge", self.choice_text),
             ("shares", self.members_text),
             ("privacy", self.privacy_text),
             ("alone", self.alone_text),

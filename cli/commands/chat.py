@@ -78,7 +78,7 @@ class ModelOptions:
         ModelChoice | None,
         typer.Option(
             "--which",
-            help=f"{MODEL_HELP} Defaults to the last merge, if there is one.",
+            help=f"{MODEL_HELP} Defaults to the last merge, unless the best is clearly better.",
         ),
     ] = None
     device: Annotated[
@@ -218,12 +218,21 @@ def _open_model(common: CommandContext, source: ModelOptions, request: Chat) -> 
             model = _load_stored(common, source, home.remembered_run(), error)
         else:
             assert ready.which is not None
+            _tell_choice(common, request, ready.which)
             weights = WEIGHTS_NAMES[ready.which]
             yield lambda chat, show: _ask_node(common, chat, show), f"the running node's {weights}"
             return
     with contextlib.closing(model):
         model.format.context(request.context)
+        _tell_choice(common, request, model.which)
         yield model.answer, source.model or f"{owner} {WEIGHTS_NAMES[str(model.which)]}"
+
+
+def _tell_choice(common: CommandContext, request: Chat, which: str | None) -> None:
+    if request.which is None and which == "best":
+        common.hint(
+            "using the best merge, because the held-out loss has risen since; --which merged selects the last"
+        )
 
 
 def _check_node(common: CommandContext, request: Chat) -> ChatReply:

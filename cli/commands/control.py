@@ -16,7 +16,7 @@ from gossamer.cli.common import CommandContext, command
 from gossamer.cli.custom_runs import custom_spec, refuse_custom_run
 from gossamer.cli.inputs.durations import parse_duration_s
 from gossamer.cli.inputs.run_ids import RunningRun, check_is_current
-from gossamer.cli.inputs.weights import WeightsChoice, weights_kind
+from gossamer.cli.inputs.weights import WEIGHTS_HELP, WeightsChoice, weights_kind
 from gossamer.cli.views.model_text import model_text
 from gossamer.cli.views.status import status_text
 from gossamer.common.errors import GossamerError
@@ -45,11 +45,7 @@ merge_app = typer.Typer(
 
 Which = Annotated[
     WeightsChoice,
-    typer.Option(
-        "--which",
-        help="Weights to use: 'merged' (or 'anchor') for the last merge, 'best' for the merge with the lowest"
-        " held-out loss, 'live' for this node's current weights.",
-    ),
+    typer.Option("--which", help=WEIGHTS_HELP),
 ]
 
 

@@ -12,12 +12,11 @@ from typing import TYPE_CHECKING, Annotated, Any, Literal
 import typer
 from rich.markup import escape
 
-from gossamer.cli.commands.control import Which
 from gossamer.cli.common import CommandContext, path_option
 from gossamer.cli.custom_runs import custom_spec
 from gossamer.cli.inputs.run_ids import StoredRun, find_run
 from gossamer.cli.inputs.settings import data_settings
-from gossamer.cli.inputs.weights import weights_kind
+from gossamer.cli.inputs.weights import WEIGHTS_HELP, WeightsChoice, weights_kind
 from gossamer.cli.views.advice import display_path
 from gossamer.common.coverage import apart_text, coverage_text
 from gossamer.common.errors import GossamerError
@@ -60,7 +59,12 @@ def export(
             help="Precision of the weights. Defaults to fp32 for a safetensors file, and otherwise to the model's own.",
         ),
     ] = None,
-    which: Which = "merged",
+    which: Annotated[
+        WeightsChoice | None,
+        typer.Option(
+            "--which", help=f"{WEIGHTS_HELP} Defaults to the last merge, unless the best is clearly better."
+        ),
+    ] = None,
     merged: Annotated[
         bool,
         typer.Option(
@@ -91,12 +95,13 @@ def export(
     """Export the model as a Hugging Face folder, a GGUF file or a safetensors file.
 
     If the node is stopped, exports from its last checkpoint. A run of `gossamer.Swarm` is exported as a state dict, in
-    a safetensors file.
+    a safetensors file. It replaces only the unchanged files of an export of the same run.
     """
     from gossamer.node.model.export_request import Export
     from gossamer.node.runs.dependent_runs import detach_bases
 
-    if branch is not None and weights_kind(which) != "anchor":
+    kind = None if which is None else weights_kind(which)
+    if branch is not None and kind not in (None, "anchor"):
         raise typer.BadParameter(
             "a branch has only its last merge, so leave out --which", param_hint="--branch"
         )
@@ -105,7 +110,7 @@ def export(
         request = Export(
             path=str(out),
             dtype=dtype,
-            which=weights_kind(which),
+            which=kind,
             merged=merged,
             quantize=quantize,
             branch=branch,
@@ -137,14 +142,11 @@ def export(
             why="it runs an earlier release of gossamer",
             fix=f"remove {shell.quote(str(out))}, stop the node and export again: gossamer stop",
         )
-    common.print(answer, escape("\n".join(_summary(answer, weights_kind(which)))))
+    common.print(answer, escape("\n".join(_summary(answer, kind))))
     for note in (*answer.get("notes", ()), *_format_notes(Path(answer["path"]))):
         common.warn(f"warning  {note}")
     for name in dependent:
-        common.warn(
-            f"warning  this replaced the base model of the run {name}, which keeps its own copy\n"
-            f"         if you have exported its adapters, export them again: gossamer export --run {name} --out FOLDER"
-        )
+        common.warn(f"warning  this replaced the base model of the run {name}, which keeps its own copy")
     _warn_of_other_weights(common, answer, format_flags, out, is_running=is_running)
 
 
@@ -160,11 +162,13 @@ def _check_state_dict(request: Export, spec: RunSpec) -> None:
         raise needs_program(spec, "has no best merge, because the node has no held-out data")
 
 
-def _summary(answer: dict[str, Any], which: str) -> Iterator[str]:
+def _summary(answer: dict[str, Any], which: str | None) -> Iterator[str]:
     yield f"wrote    {answer['path']}  ({format_bytes(answer['bytes'])})"
     yield f"weights  {answer['weights_hash']}"
     if which == "best":
         yield f"merge    {answer['merge']}, which has the lowest held-out loss that this node measured"
+    elif choice := answer.get("choice"):
+        yield f"merge    {choice}"
     elif epochs := answer.get("epochs_read"):
         yield f"read     {coverage_text(epochs.items())}"
     if answer.get("kind") == "state_dict":
@@ -221,8 +225,10 @@ def _warn_of_other_weights(
         )
 
 
-def _export_command(which: str, flags: Sequence[str], out: Path) -> str:
-    return shell.join(["gossamer", "export", "--which", which, *flags, "--out", str(out)])
+def _export_command(which: str | None, flags: Sequence[str], out: Path) -> str:
+    return shell.join(
+        ["gossamer", "export", *(["--which", which] if which else []), *flags, "--out", str(out)]
+    )
 
 
 @contextlib.contextmanager

@@ -37,7 +37,7 @@ class RunSummary(msgspec.Struct, frozen=True, kw_only=True):
     steps_total: int
     """0 if the members' own programs decide."""
     loss: float | None
-    """The held-out loss of the last merge, if it was measured."""
+    """The held-out loss of the merge that `export` writes, if it was measured."""
     bytes: int
     is_last: bool
     """True for the run that commands use by default."""

@@ -130,13 +130,13 @@ def continue_last(
     epsilon: EpsilonOption = None,
     run: StoredRun = None,
     which: Annotated[
-        WeightsChoice,
+        WeightsChoice | None,
         typer.Option(
             "--which",
             help="Weights to start from: this node's own (live), the last merge (merged), or the merge with the"
-            " lowest held-out loss (best).",
+            " lowest held-out loss (best). Defaults to live, unless the best merge is clearly better than the last.",
         ),
-    ] = "live",
+    ] = None,
     remaining: Annotated[
         bool,
         typer.Option(
@@ -154,6 +154,7 @@ def continue_last(
     import trio
 
     from gossamer.cli.views import plan as view
+    from gossamer.node.curve.choice import choice_text
     from gossamer.node.model.continuation import continue_run
     from gossamer.node.planning.continued_run import (
         check_continuable,
@@ -169,7 +170,6 @@ def continue_last(
     from gossamer.node.runs.stored_run import StoredRun
 
     check_not_exists(file)
-    kind = weights_kind(which)
     home, data = common.home, single_data(common, paths)
     past = past_run(home, home.last_run()) if run is None else find_run(home, run)
     if past is not None and data is None and not share_data:
@@ -200,6 +200,7 @@ def continue_last(
     common.show_log(brief=True)
     with home.lock(), home.translate_errors():
         past = trio.run(StoredRun.open, home, past)
+        kind = weights_kind(which or ("best" if past.chosen_best else "live"))
         trained = trio.run(partial(training_through, home, past, is_best=kind == "best"))
     done = {"live": past.step, "anchor": past.merged_step, "best": past.best_step}[kind]
     with common.activity("measuring the data"):
@@ -218,6 +219,7 @@ def continue_last(
     before = f"{past.spec.name} ({past.id.hex()[:16]}), {progress}"
     lines = [
         f"from     {'' if spec.one_byte else _ORIGINS[kind]}{before}",
+        *([f"merge    {choice_text(past.curve)}"] if kind == "best" and which is None else []),
         *view.plan_lines(plan, request),
     ]
     if remaining:
@@ -246,5 +248,11 @@ def continue_last(
         f"next     {shell.join(['gossamer', 'run', '--run', str(file), *options])}",
         "others   this is a new run, so invite them again once it has started: gossamer invite",
     ]
-    result = {"file": str(file), "start": spec.start, "continues": past.id.hex(), **view.plan_facts(plan)}
+    result = {
+        "file": str(file),
+        "start": spec.start,
+        "continues": past.id.hex(),
+        "which": kind,
+        **view.plan_facts(plan),
+    }
     common.print(result, escape(common.target.adapt("\n".join(lines))))

@@ -9,10 +9,11 @@ from gossamer.common.errors import GossamerError
 WeightsChoice = Literal["merged", "live", "best", "anchor"]
 ModelChoice = Literal["merged", "live", "best", "base", "anchor"]
 
-MODEL_HELP = (
+WEIGHTS_HELP = (
     "Weights to use: 'merged' (or 'anchor') for the last merge, 'best' for the merge with the lowest held-out loss,"
-    " 'live' for this node's current weights, 'base' for the model before the run."
+    " 'live' for this node's current weights."
 )
+MODEL_HELP = f"{WEIGHTS_HELP.removesuffix('.')}, 'base' for the model before the run."
 WEIGHTS_NAMES = {
     "anchor": "merged weights",
     "best": "best merge",

@@ -24,6 +24,10 @@ RISING_POINTS, RISING_STEPS_SHARE = 3, 0.25
 """During a run, a rise must last for this many points, and for this fraction of the steps before the minimum."""
 
 
+def least_rise(loss: float) -> float:
+    return max(RISE_MIN, RISE_SHARE_MIN * loss)
+
+
 class Measurement(msgspec.Struct, frozen=True):
     point: CurvePoint
     blocks: list[float]
@@ -33,7 +37,7 @@ class Measurement(msgspec.Struct, frozen=True):
         """Return whether this loss is higher than that of ``other`` by more than noise explains."""
         differences = [own - theirs for own, theirs in zip(self.blocks, other.blocks, strict=True)]
         error = statistics.stdev(differences) / math.sqrt(len(differences)) if len(differences) > 1 else 0.0
-        margin = max(RISE_MIN, RISE_SHARE_MIN * other.point.loss, STANDARD_ERRORS * error)
+        margin = max(least_rise(other.point.loss), STANDARD_ERRORS * error)
         return self.point.loss - other.point.loss > margin
 
 
@@ -44,6 +48,13 @@ class BestMerge(msgspec.Struct, frozen=True):
     report: MergeReport
     tokens: int
     """Tokens of all members in this merge and those before it."""
+    reported_loss: float | None = None
+    """For a merge that came from another member, the loss that its first holder measured."""
+
+    @property
+    def rank(self) -> tuple[float, int]:
+        """All members order merges by this, although their own measurements may differ by rounding."""
+        return self.point.loss if self.reported_loss is None else self.reported_loss, self.point.height
 
 
 class Curve(msgspec.Struct, frozen=True, kw_only=True):
@@ -55,6 +66,7 @@ class Curve(msgspec.Struct, frozen=True, kw_only=True):
     points: list[CurvePoint] = []
     lowest: Measurement | None = None
     """The merge with the lowest loss. It differs from ``best`` only if its weights could not be written."""
+    latest: Measurement | None = None
     best: BestMerge | None = None
     worse_points: int = 0
     """How many of the latest points in a row are clearly worse than ``lowest``."""
@@ -82,9 +94,25 @@ class Curve(msgspec.Struct, frozen=True, kw_only=True):
             self,
             points=_thinned([*earlier, point], keep=None if lowest is None else lowest.point),
             lowest=lowest,
+            latest=measurement,
             worse_points=self.worse_points + 1 if is_worse else 0,
             spikes=self.spikes.with_point(point, training_loss),
             is_complete=is_final,
+        )
+
+    def with_earlier_lowest(self, measurement: Measurement) -> Curve:
+        """Return the curve with a merge from before its last point as the lowest."""
+        point = measurement.point
+        before = [other for other in self.points if other.height < point.height]
+        after = [other for other in self.points if other.height > point.height]
+        step = min(max(point.step, before[-1].step if before else 0), after[0].step)
+        lowest = replace(measurement, point=replace(point, step=step))
+        is_worse = self.latest is not None and self.latest.is_worse_than(lowest)
+        return replace(
+            self,
+            points=_thinned([*before, lowest.point, *after], keep=lowest.point),
+            lowest=lowest,
+            worse_points=max(1, self.worse_points) if is_worse else 0,
         )
 
     @property

@@ -23,6 +23,7 @@ from gossamer.common.errors import GossamerError
 from gossamer.gossip.notifier import ChangeNotifier
 from gossamer.node.curve.history import BestMerge, Curve, Measurement
 from gossamer.node.curve.measuring import TimeBudget, is_point_due, is_point_urgent, measurement_of
+from gossamer.node.curve.seen_merges import SeenMerges
 from gossamer.node.curve.storage import best_of, read_best, read_curve, write_best, write_curve
 from gossamer.node.estimates.write_budget import WriteBudget
 from gossamer.node.estimates.write_sizes import best_merge_writes
@@ -73,9 +74,12 @@ class CurveRecorder:
         self._slice_ended_s = -math.inf
         self._timings_s: deque[float] = deque(maxlen=TIMINGS_KEPT)
         self.one_sided = range(0)
-        """The heights of the last branch that lacked other members' data. Later merges are not compared with them."""
+        """The heights of the last branch that was dropped or lacked others' data, which must not stay the best."""
+        self.undone: set[int] = set()
+        """The heights of the merges that members have rolled back, none of which may stay the best."""
         self.budget = TimeBudget()
         self.curve = Curve()
+        self.seen = SeenMerges(runtime.disk)
         self.measured = ChangeNotifier()
         self.problem = ""
         """Why the last write failed; empty if it succeeded."""
@@ -87,6 +91,7 @@ class CurveRecorder:
 
     async def restore(self) -> None:
         self.curve = await read_curve(self._disk)
+        await self.seen.restore()
 
     async def begin(self, is_untrained: Callable[[], bool]) -> None:
         """Choose the sample and measure the initial model, if the live weights still are that. Call before training."""
@@ -183,6 +188,24 @@ class CurveRecorder:
             best = best_of(self.curve)
             return best, await read_best(self._disk, best, self._trainer.in_background)
 
+    async def consider(self, other: BestMerge, weights: Tensor) -> bool:
+        """Measure another member's best merge, and return whether it has replaced ours. Raises TrainerPaused."""
+        async with self._lock:
+            await self._prepare()
+            own, lowest = self.curve.best, self.curve.lowest
+            if own is None or lowest is None or other.point.height >= self.curve.points[-1].height:
+                return False
+            measured, seconds = await self._measure(weights, step=other.point.step, height=other.point.height)
+            self.budget.spend(seconds)
+            is_ahead = other.rank < own.rank and not measured.is_worse_than(lowest)
+            if not (is_ahead or lowest.is_worse_than(measured)):
+                return False
+            curve, self.one_sided = self.curve.with_earlier_lowest(measured), range(0)
+            assert curve.lowest is not None
+            await self._save_with_best(curve, replace(other, point=curve.lowest.point), weights)
+            self.measured.notify()
+            return True
+
     async def record_loss(self, weights_hash: str, loss: float) -> None:
         """Store a loss on all of the held-out data, if it belongs to the weights of the best merge."""
         async with self._lock:
@@ -217,8 +240,9 @@ class CurveRecorder:
                 self.budget.spend(seconds)
                 self._timings_s.append(seconds)
             lowest, one_sided = self.curve.lowest, self.one_sided
-            starts_over = (
-                lowest is not None and lowest.point.height in one_sided and report.height >= one_sided.stop
+            starts_over = lowest is not None and (
+                lowest.point.height in self.undone
+                or (lowest.point.height in one_sided and report.height >= one_sided.stop)
             )
             earlier = replace(self.curve, lowest=None) if starts_over else self.curve
             if starts_over or rollback_height != earlier.spikes.rollback_height:
@@ -228,6 +252,7 @@ class CurveRecorder:
                 await self._save_with_best(curve, BestMerge(measurement.point, report, tokens), weights)
             else:
                 await self._save(curve)
+            await self.seen.save()
             self.measured.notify()
 
     async def _prepare(self) -> None:

@@ -40,6 +40,10 @@ async def write_best(
     await _WEIGHTS.write(disk, best.report.weights_hash, weights, run, record=best.report.record)
 
 
+def best_path(best: BestMerge) -> str:
+    return _WEIGHTS.path_of(best.report.weights_hash)
+
+
 def best_of(curve: Curve) -> BestMerge:
     """Return the best merge of ``curve``. Raises GossamerError if there is none."""
     if curve.best is None:

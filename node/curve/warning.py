@@ -29,7 +29,7 @@ def rise_warning(
         f"the held-out loss has risen from {lowest.loss:.4f} at step {lowest.step:,} to {last.loss:.4f} at step"
         f" {last.step:,}"
     )
-    export = " To export the best merge: gossamer export --which best --out best" if curve.best else ""
+    export = " Exports and chat use the best merge." if curve.better_merge() else ""
     match curve.spikes.has_training_risen():
         case True:
             advice = remedy or f"In the next run, lower {rate}.{export}"

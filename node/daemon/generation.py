@@ -15,9 +15,10 @@ from torch import Tensor
 from gossamer.common.errors import GossamerError
 from gossamer.node.daemon.control.socket import Sample, SendPart, Streamed
 from gossamer.node.daemon.model_access import ModelAccess
-from gossamer.node.mode import Mode
-from gossamer.node.model.answering import check_model_kind, choose_weights
+from gossamer.node.mode import Mode, chosen_best_of
+from gossamer.node.model.answering import check_model_kind
 from gossamer.node.model.chat_request import Chat, ChatPart, ChatReply, Message
+from gossamer.node.model.choosing import choose_weights
 from gossamer.node.model.requests import (
     AdvanceAnswer,
     BeginAnswer,
@@ -49,7 +50,9 @@ class TextGenerator:
 
     async def _stream_answer(self, request: Chat, context: int, send: SendPart) -> ChatReply:
         async with self._answers:
-            which, weights = await choose_weights(request.which, self._weights)
+            which, weights = await choose_weights(
+                request.which, chosen_best_of(self._node.mode), self._weights
+            )
             if not request.messages:
                 return ChatReply(context=context, which=which)
             async with self._answer(request, which, weights) as (advance, dropped):

@@ -34,7 +34,8 @@ from gossamer.node.daemon.monitoring.recorder import HistoryRecorder
 from gossamer.node.daemon.result_recorder import ResultRecorder
 from gossamer.node.downloads.progress import TimeLeft
 from gossamer.node.history.training_record import training_record
-from gossamer.node.mode import Mode
+from gossamer.node.mode import Mode, chosen_best_of
+from gossamer.node.model.choosing import choose_merge
 from gossamer.node.model.export_request import Export
 from gossamer.node.model.requests import MeasureLoss, WriteExport, evaluation_reply
 from gossamer.node.model.results import with_result
@@ -173,10 +174,8 @@ class NodeHandlers(ContactHandlers):
 
     async def export(self, request: Export) -> dict[str, Any]:
         if request.branch is None:
-            weights, provenance = (
-                await self._mode.weights(request.which),
-                self._mode.provenance(request.which),
-            )
+            which, weights = await choose_merge(request.which, chosen_best_of(self._mode), self._mode.weights)
+            request, provenance = replace(request, which=which), self._mode.provenance(which)
         else:
             weights, provenance = await self._mode.kept_branch(request.branch)
         base = await base_files(self._node.runtime.disk)

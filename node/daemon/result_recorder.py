@@ -11,11 +11,13 @@ from msgspec.structs import replace
 
 from gossamer.common.errors import GossamerError
 from gossamer.gossip.stored_file import StoredFile
+from gossamer.node.curve.choice import choice_text
 from gossamer.node.daemon.model_access import ModelAccess
 from gossamer.node.history.run_history import RunHistory
 from gossamer.node.home.config import MeasuredLoss
 from gossamer.node.home.folder import runtime_fix_for
-from gossamer.node.mode import Mode
+from gossamer.node.mode import Mode, chosen_best_of
+from gossamer.node.model.choosing import choose_merge
 from gossamer.node.model.requests import AnswerHeldOut, MeasureLoss
 from gossamer.node.model.weights import Weights
 from gossamer.node.node import Node
@@ -52,7 +54,7 @@ class ResultRecorder:
         self._timed_earlier = history.timed_tokens, history.timed_s
         self._lock = trio.Lock()
         self._has_ended = bool(measurements.final)
-        self._attempted: str | None = None
+        self._attempted: tuple[str, str] | None = None
 
     def annotate(self, status: NodeStatus) -> NodeStatus:
         """Add this process's training time to the history, and the result to the status of a run that has ended."""
@@ -63,18 +65,22 @@ class ResultRecorder:
         is_resting = status.is_custom and merge is not None and status.phase in ("idle", "stopping")
         if not (is_resting or (self._has_ended and status.phase != "starting")):
             return status
-        weights = _shared_weights(status) or self.measurements.final
+        weights, choice = _shared_weights(status) or self.measurements.final, ""
+        if best := chosen_best_of(node.mode):
+            merge, weights = best.report, best.report.weights_hash
+            choice = choice_text(node.mode.provenance("best").curve)
         losses = self.measurements.of(weights, status.loss_at_start, merge.loss_merged if merge else None)
         if losses.verdict == "unclear" and losses.margin is not None:
             noise = merged_problem(node.spec, losses.after, losses.before)
             problems = [problem for problem in status.problems if problem != noise]
             status = replace(status, problems=problems, problem=next(iter(problems), ""))
-        return replace(status, result=run_result(node.spec, losses, history))
+        return replace(status, result=run_result(node.spec, losses, history, choice=choice))
 
     async def measure_final(self, status: NodeStatus) -> None:
         """Measure a finished run, once for each set of final weights. A paused node waits for a later call."""
         async with self._lock:
-            weights = _shared_weights(status)
+            best = chosen_best_of(self._node.mode)
+            weights = _shared_weights(status), best.report.weights_hash if best else ""
             if weights != self._attempted and not self._node.pause.is_active:
                 try:
                     await self._measure_final()
@@ -98,19 +104,21 @@ class ResultRecorder:
         if "merged" not in self._wanted or not self._model.facts.held_out_bytes:
             return
         weights = await mode.weights("live" if chain is not None and chain.head_record is None else "anchor")
-        final = weights.hash.hex()
+        final, best = weights.hash.hex(), chosen_best_of(mode)
+        chosen = best.report.weights_hash if best else final
         if final == self.measurements.final and (
-            self.measurements.has_pair(final) or "start" not in self._wanted
+            self.measurements.has_pair(chosen) or "start" not in self._wanted
         ):
             return
         await self._compare(weights)
-        if self.measurements.has_pair(final):
+        if best is not None:
+            del weights
+            _, weights = await choose_merge(None, best, mode.weights)
+            await self._compare(weights)
+        if self.measurements.has_pair(weights.hash.hex()):
             await self._write(EXAMPLES_FILE, await self._examples(weights))
-        del weights
         self.measurements = replace(self.measurements, final=final)
         await self._write(MEASUREMENTS_FILE, self.measurements)
-        if mode.provenance("anchor").curve.better_merge():
-            await self._compare(await mode.weights("best"))
 
     async def _compare(self, weights: Weights) -> None:
         if self.measurements.has_pair(weights.hash.hex()):

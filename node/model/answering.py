@@ -3,11 +3,8 @@
 from __future__ import annotations
 
 import secrets
-from collections.abc import Awaitable, Callable
 from dataclasses import replace
-from typing import TypeVar
 
-from gossamer.common.errors import GossamerError
 from gossamer.node.model.chat_request import SEED_MAX, Chat, ChatReply
 from gossamer.node.model.weights import ModelKind
 from gossamer.training.chat.answer import Answer
@@ -16,8 +13,6 @@ from gossamer.training.chat.prompts import ChatError, ChatFormat
 from gossamer.training.data.documents import ChatMessage
 from gossamer.training.spec.models import GptSpec, MlpSpec
 from gossamer.training.spec.run_spec import RunSpec, needs_program
-
-T = TypeVar("T")
 
 OUT_OF_MEMORY_REMEDY = "shorten the conversation: gossamer chat --context 1024"
 _ALTERNATIVES = [
@@ -50,18 +45,6 @@ def check_template(chat_format: ChatFormat) -> None:
             why="it has learned to continue text, not to take turns in a conversation",
             fix=_ALTERNATIVES,
         )
-
-
-async def choose_weights(
-    which: ModelKind | None, read: Callable[[ModelKind], Awaitable[T]]
-) -> tuple[ModelKind, T]:
-    """Read the requested weights. By default, read the last merge or, if it is unavailable, the live weights."""
-    if which is not None:
-        return which, await read(which)
-    try:
-        return "anchor", await read("anchor")
-    except GossamerError:
-        return "live", await read("live")
 
 
 def begin_answer(chat_format: ChatFormat, decoder: Decoder, request: Chat) -> Answer:

@@ -21,10 +21,10 @@ from gossamer.node.model.answering import (
     begin_answer,
     check_model_kind,
     check_template,
-    choose_weights,
     reply_of,
 )
 from gossamer.node.model.chat_request import Chat, ChatPart, ChatReply
+from gossamer.node.model.choosing import choose_weights
 from gossamer.node.model.last_result import stored_initial_weights, stored_pretrained
 from gossamer.node.model.stored_weights import stored_weights
 from gossamer.node.model.weights import ModelKind
@@ -114,7 +114,7 @@ async def load_last_result(
             tuned.model, await stored_initial_weights(home, run, tuned, layout) if run.spec.start else {}
         )
 
-    which, model = await choose_weights(which, load)
+    which, model = await choose_weights(which, stored.chosen_best, load)
     return LoadedModel(chat_format, model, which, await load("base") if with_base else None)
 
 

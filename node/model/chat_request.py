@@ -27,7 +27,7 @@ class Chat(Params, frozen=True, omit_defaults=True):
 
     messages: Annotated[tuple[Message, ...], Meta(max_length=MESSAGES_MAX)] = ()
     which: Literal["anchor", "live", "best", "base"] | None = None
-    """None means the last merge, or the live weights before the first. ``base`` is the run's initial model."""
+    """None means the merge that an export has, or the live weights before the first. ``base`` is the initial model."""
     temperature: Annotated[float, Meta(ge=0, le=10)] | None = None
     """None means the temperature that the model recommends."""
     max_tokens: Annotated[int, Meta(ge=1)] | None = None

@@ -9,7 +9,7 @@ from gossamer.node.params import Params
 
 
 class Export(Params, frozen=True, omit_defaults=True):
-    """``export`` -> {path, bytes, weights_hash, kind}: write the model.
+    """``export`` -> {path, bytes, weights_hash, kind, which}: write the model.
 
     A Hugging Face model is written as a directory unless ``path`` ends in .safetensors or .gguf. Defaults are
     omitted from the request, so that older nodes accept every request that they can handle.
@@ -18,7 +18,8 @@ class Export(Params, frozen=True, omit_defaults=True):
     path: str
     dtype: Literal["fp32", "bf16"] | None = None
     """None means fp32 for a safetensors file, and otherwise the base model's dtype."""
-    which: Literal["anchor", "live", "best"] = "anchor"
+    which: Literal["anchor", "live", "best"] | None = None
+    """None means the last merge, unless the best one is clearly better."""
     merged: bool = False
     """If True, merge the adapters into the base model and write the full model."""
     quantize: Literal["q8_0"] | None = None

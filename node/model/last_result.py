@@ -6,11 +6,13 @@ It reads the same files as the node would and modifies none of them. No node may
 from __future__ import annotations
 
 from contextlib import closing, suppress
+from functools import partial
 from pathlib import Path
 from typing import Any
 
 import torch
 import trio
+from msgspec.structs import replace
 from torch import Tensor
 
 from gossamer.common.errors import GossamerError
@@ -21,6 +23,7 @@ from gossamer.node.downloads.files import FOLDER
 from gossamer.node.history.training_record import training_record
 from gossamer.node.home.disk import LocalDisk
 from gossamer.node.home.folder import Home
+from gossamer.node.model.choosing import choose_merge
 from gossamer.node.model.export_request import Export
 from gossamer.node.model.initial import read_start
 from gossamer.node.model.kept_branches import branch_weights
@@ -63,7 +66,9 @@ async def export_last(home: Home, run: PastRun, request: Export, plain_completio
     stored = await StoredRun.open(home, run)
     disk, history = stored.disk, stored.history
     if request.branch is None:
-        values, provenance = await stored_weights(stored, layout, request.which)
+        read = partial(stored_weights, stored, layout)
+        which, (values, provenance) = await choose_merge(request.which, stored.chosen_best, read)
+        request = replace(request, which=which)
     else:
         values, provenance = await branch_weights(disk, request.branch, trio.to_thread.run_sync)
     earlier = await training_before(home, run.spec)

@@ -15,16 +15,19 @@ from torch import Tensor
 from gossamer.common.coverage import WHOLE_RUN
 from gossamer.common.errors import GossamerError
 from gossamer.common.system import shell
+from gossamer.node.curve.choice import choice_text
 from gossamer.node.downloads.files import check_weight_files
 from gossamer.node.history.run_history import RunHistory
 from gossamer.node.model.export_request import Export
 from gossamer.node.model.weights import Provenance, Weights
 from gossamer.node.result.report import run_result
 from gossamer.node.result.storage import Measurements
+from gossamer.node.runs.lineage import private_runs_through
 from gossamer.node.shared_data.data_text import shared_text
 from gossamer.node.status import RunResult
 from gossamer.training.inner.tasks import Task
 from gossamer.training.models.definition.extras import INSTALL
+from gossamer.training.models.formats.base_weights import BaseError
 from gossamer.training.models.tuning.tuned_model import TunedModel
 from gossamer.training.publish.companion_files import write_companions
 from gossamer.training.publish.model_card import ModelCard, TrainingRecord, private_card
@@ -34,7 +37,8 @@ from gossamer.training.publish.model_folder import (
     check_not_overwritten,
     write_model,
 )
-from gossamer.training.publish.unfinished import disk_full, replacing_file
+from gossamer.training.publish.receipt import Receipt
+from gossamer.training.publish.unfinished import disk_full
 from gossamer.training.serialization import export_parts
 from gossamer.training.spec.models import CustomSpec
 from gossamer.training.spec.run_spec import RunSpec, run_id
@@ -81,7 +85,7 @@ def write_result(
     out, run, merge = Path(request.path), run_id(spec).hex(), provenance.merge
     details: dict[str, Any] = {}
     shared, result = spec.shared_data, provenance.result
-    _check_base(model, request)
+    lost_base = _check_base(model, request)
     try:
         if request.is_gguf:
             details = _write_gguf(out, spec, model, weights.tensors, request)
@@ -101,18 +105,29 @@ def write_result(
                 merge=None if merge is None else merge.height,
                 record=record,
                 plain_completions=plain_completions,
+                private_runs=private_runs_through(spec, record.earlier),
             )
             if spec.privacy:
                 card = private_card(card, spec.privacy.epsilon)
             written = write_model(
-                out, model, weights.tensors, merged=request.merged, card=card, dtype=_DTYPES[request.dtype]
+                out,
+                model,
+                weights.tensors,
+                merged=request.merged,
+                card=card,
+                dtype=_DTYPES[request.dtype],
+                has_base=not lost_base,
             )
+            details = {"notes": [lost_base]} if lost_base else {}
             size, kind = written.bytes, str(written.kind)
         else:
             out = out / FILE_NAME if out.is_dir() else out
             check_not_overwritten(out, base_files)
             metadata = {"run": run, "weights": weights.hash.hex()}
-            size, kind = _write_file(out, spec, model, weights.tensors, metadata, request), "weights"
+            size, kind = (
+                _write_file(out, spec, model, weights.tensors, metadata, request, base_files),
+                "weights",
+            )
             if isinstance(spec.model, CustomSpec):
                 kind, details = "state_dict", {"lacks_frozen": bool(spec.model.frozen)}
     except OSError as error:
@@ -123,6 +138,7 @@ def write_result(
             why="the node process writes the export, with the permissions of its own user",
             fix="choose another path: gossamer export --out PATH",
         ) from error
+    better = provenance.curve.better_merge()
     return {
         "path": str(out),
         "bytes": size,
@@ -130,7 +146,9 @@ def write_result(
         "kind": kind,
         "merge": None if merge is None else merge.height,
         "behind": provenance.behind,
-        "better": to_builtins(provenance.curve.better_merge()) if request.which == "anchor" else None,
+        "which": request.which,
+        "better": to_builtins(better) if request.which == "anchor" and request.branch is None else None,
+        "choice": choice_text(provenance.curve) if better and request.which == "best" else None,
         "epochs_read": _epochs_read(spec, record),
         "finished_without": list(record.finished_without),
         **details,
@@ -155,15 +173,25 @@ def _epochs_read(spec: RunSpec, record: TrainingRecord) -> dict[str, float]:
     return {member.label: member.epochs for member in record.members if member.epochs is not None}
 
 
-def _check_base(model: Task | TunedModel | None, request: Export) -> None:
-    """Verify the base model if the export copies its weights. Training may have ended long ago."""
-    if isinstance(model, TunedModel) and model.folder is not None:
-        if model.spec.lora is UNSET:
-            copies_base = Path(request.path).suffix != WEIGHTS_SUFFIX
-        else:
-            copies_base = request.merged or model.spec.lora.trains_embeddings
-        if copies_base or request.is_gguf:
+def _check_base(model: Task | TunedModel | None, request: Export) -> str:
+    """Verify the base model if the export copies its weights. Training may have ended long ago.
+
+    Adapters are worth having even without their local base model, so for them, return a note instead of raising.
+    """
+    if not isinstance(model, TunedModel) or model.folder is None:
+        return ""
+    if model.spec.lora is UNSET:
+        needs_base = Path(request.path).suffix != WEIGHTS_SUFFIX
+    else:
+        needs_base = request.merged or model.spec.lora.trains_embeddings
+    if needs_base or request.is_gguf:
+        check_weight_files(model.folder, model.pretrained)
+    elif model.spec.lora is not UNSET and model.spec.name is UNSET:
+        try:
             check_weight_files(model.folder, model.pretrained)
+        except BaseError as error:
+            return f"{error.what}, so the adapters were exported without their base model"
+    return ""
 
 
 def _write_gguf(
@@ -187,7 +215,13 @@ def _write_gguf(
             fix=INSTALL,
         ) from error
     written = write_gguf(
-        out, model, tensors, name=spec.name, dtype=_DTYPES[request.dtype], quantize=bool(request.quantize)
+        out,
+        model,
+        tensors,
+        name=spec.name,
+        run=run_id(spec).hex(),
+        dtype=_DTYPES[request.dtype],
+        quantize=bool(request.quantize),
     )
     modelfile = None if written.modelfile is None else str(written.modelfile)
     return {"modelfile": modelfile, "chats": model.chats, "notes": list(written.notes)}
@@ -211,6 +245,7 @@ def _write_file(
     tensors: Mapping[str, Tensor],
     metadata: Mapping[str, str],
     request: Export,
+    base_files: Sequence[Path],
 ) -> int:
     if isinstance(model, TunedModel) and model.spec.lora is not UNSET:
         folder = shell.quote(str(out.with_suffix("")))
@@ -222,14 +257,16 @@ def _write_file(
                 f"or, for the whole model: gossamer export --merged --out {folder}",
             ],
         )
+    receipt, base = Receipt.of_file(out, run_id(spec).hex()), [*base_files]
     if isinstance(model, TunedModel):
         check_base_not_overwritten(out, model)
+        base += model.pretrained.weights_in(model.folder) if model.folder else []
     if isinstance(spec.model, CustomSpec):
         tensors = _state_dict(spec.model, tensors)
     parts = export_parts(tensors, spec, dtype=request.dtype or "fp32", metadata=metadata)
-    with replacing_file(out) as partial:
+    with receipt.replacing(out, copies=base) as partial:
         with partial.open("wb") as file:
             size = sum(map(file.write, parts))
         if isinstance(model, TunedModel):
-            write_companions(out, model)
+            write_companions(out, model, receipt)
     return size

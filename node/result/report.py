@@ -17,9 +17,12 @@ VERDICTS = {"improved": "the model improved", "worse": "the model got worse", "u
 
 
 def run_result(
-    spec: RunSpec, losses: Comparison, history: RunHistory, own: str = "this machine"
+    spec: RunSpec, losses: Comparison, history: RunHistory, own: str = "this machine", choice: str = ""
 ) -> RunResult:
-    """``own`` is what the sentences call the member that has this ``history``."""
+    """``own`` is what the sentences call the member that has this ``history``.
+
+    ``choice`` says why ``losses`` are those of an earlier merge than the last.
+    """
     unit, members = spec.model.unit, _parts(history)
     tokens = sum(member.tokens or 0 for member in members)
     own_tokens = _merged_tokens(history, history.own_peer) or 0
@@ -44,6 +47,7 @@ def run_result(
         alone_s=alone_s,
         verdict_text="" if spec.is_custom else _verdict_text(losses, own) + _scope(sources),
         loss_text=_loss_text(losses, unit),
+        choice_text=choice,
         members_text=_members_text(members, history, unit, own),
         alone_text=f"{own} alone would have needed {about} {rough_duration(alone_s)} of training for the same"
         f" number of {'record' if spec.privacy else unit}s; its own part took about {rough_duration(trained_s)}"

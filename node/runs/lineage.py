@@ -9,18 +9,27 @@ from __future__ import annotations
 import heapq
 import math
 
+from msgspec import UNSET
 from msgspec.structs import replace
 
 from gossamer.node.history.run_history import KnownMember
 from gossamer.node.home.folder import Home
-from gossamer.node.runs.past_runs import PastRun, continued_run
+from gossamer.node.runs.past_runs import PastRun, continued_run, past_run
 from gossamer.node.runs.stored_run import StoredRun
 from gossamer.node.shared_data.data_text import data_text, shared_text
 from gossamer.training.inner.optimizers import learning_rate
-from gossamer.training.spec.earlier import DATA_CHARS_MAX, MEMBERS_MAX, EarlierMember, EarlierRun, EarlierSpec
+from gossamer.training.spec.earlier import (
+    DATA_CHARS_MAX,
+    MEMBERS_MAX,
+    EarlierMember,
+    EarlierRun,
+    EarlierSpec,
+    PrivateRun,
+    distinct_runs,
+)
 from gossamer.training.spec.models import MlpSpec
 from gossamer.training.spec.pretraining import is_pretraining
-from gossamer.training.spec.run_spec import RunSpec
+from gossamer.training.spec.run_spec import RunSpec, run_id
 from gossamer.training.spec.sections import CONTINUED_RUNS_MAX, with_learning_rate
 
 NO_TRAINING = EarlierSpec(tokens=0, length=0, peak_rate=0.0, planned_rate=0.0, runs=(), members=())
@@ -63,7 +72,7 @@ def with_earlier(spec: RunSpec, earlier: EarlierSpec) -> RunSpec:
 async def training_before(home: Home, spec: RunSpec, depth: int = 0) -> EarlierSpec | None:
     """Return the training behind the initial weights of ``spec``, or None if there is no record of any."""
     if spec.earlier:
-        return spec.earlier
+        return _with_private_runs(home, spec, spec.earlier)
     past = continued_run(home, spec)
     if past is None or past.spec.start == spec.start or depth == CONTINUED_RUNS_MAX:
         return None
@@ -73,6 +82,31 @@ async def training_before(home: Home, spec: RunSpec, depth: int = 0) -> EarlierS
     derived = [reached, continued_rate(spec, earlier)] if is_pretraining(spec) else [reached]
     is_derived = any(math.isclose(rate, each, rel_tol=RATE_TOLERANCE) for each in derived)
     return replace(earlier, planned_rate=rate if is_derived else 0.0)
+
+
+def _with_private_runs(home: Home, spec: RunSpec, earlier: EarlierSpec) -> EarlierSpec:
+    """Add the budgets that a spec does not list. Only private runs can be continued as one."""
+    if earlier.private_runs:
+        return earlier
+    runs = []
+    for run in earlier.runs:
+        past = past_run(home, bytes.fromhex(run.id))
+        if past is not None and past.spec.privacy:
+            runs.append(_private_run(past.spec))
+        elif past is None and spec.privacy:
+            runs.append(PrivateRun(run.name, run.id))
+    return replace(earlier, private_runs=tuple(runs) or UNSET)
+
+
+def private_runs_through(spec: RunSpec, earlier: EarlierSpec | None) -> tuple[PrivateRun, ...]:
+    """Return the runs with differential privacy among the ``earlier`` ones and that of ``spec``."""
+    before = (earlier.private_runs or ()) if earlier else ()
+    return distinct_runs([*before, *([_private_run(spec)] if spec.privacy else [])])
+
+
+def _private_run(spec: RunSpec) -> PrivateRun:
+    assert spec.privacy
+    return PrivateRun(spec.name, run_id(spec).hex(), spec.privacy.epsilon)
 
 
 async def training_through(
@@ -93,6 +127,7 @@ async def training_through(
         planned_rate=0.0,
         runs=(*before.runs, summary)[-CONTINUED_RUNS_MAX:],
         members=_summed([*before.members, *members]),
+        private_runs=private_runs_through(spec, before) or UNSET,
     )
 
 

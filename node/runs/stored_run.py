@@ -13,7 +13,8 @@ from gossamer.gossip.disk import Disk
 from gossamer.gossip.merge.history.chain import MergeChain
 from gossamer.gossip.merge.messages import CommittedRecord
 from gossamer.gossip.merge.rules.record import rate_factor
-from gossamer.node.curve.history import CURVE_FILE, Curve
+from gossamer.node.curve.choice import choice_text, chosen_best
+from gossamer.node.curve.history import CURVE_FILE, BestMerge, Curve
 from gossamer.node.curve.outcome import OUTCOME_FILE, Outcome
 from gossamer.node.history.run_history import KnownMember, RunHistory, read_history
 from gossamer.node.home.disk import LocalDisk
@@ -104,6 +105,11 @@ class StoredRun(PastRun):
         return round(self._merged_fraction * self.spec.train.steps) or self.step
 
     @property
+    def chosen_best(self) -> BestMerge | None:
+        """The best merge, if it is the run's model instead of the last one."""
+        return chosen_best(self.curve, self.chain)
+
+    @property
     def best_step(self) -> int:
         """The place of the best merge in the schedule, or that of the run if it has none."""
         if (best := self.curve.best) is None:
@@ -131,10 +137,12 @@ class StoredRun(PastRun):
 
     @property
     def losses(self) -> Comparison:
-        """The losses of the last merge that the node reported. In a finished run, only the final merge counts."""
+        """The losses of the chosen merge. If that is the last one of a finished run, it must be the final merge."""
         if outcome := self.outcome:
             return self.measurements.of(outcome.state, outcome.loss_before, outcome.loss_after)
         merge, before = self.state.last_merge, self.state.loss_at_start
+        if best := self.chosen_best:
+            return self.measurements.of(best.report.weights_hash, before, best.report.loss_merged)
         if merge is None or (self.is_finished and self._has_merge_after(bytes.fromhex(merge.record))):
             return self.measurements.of(self.measurements.final, before, None)
         return self.measurements.of(merge.weights_hash, before, merge.loss_merged)
@@ -143,7 +151,8 @@ class StoredRun(PastRun):
     def result(self) -> RunResult | None:
         """None until the run has finished, or until a run of users' programs has merged."""
         has_result = self.history.counter.current.merges if self.spec.is_custom else self.is_finished
-        return run_result(self.spec, self.losses, self.history) if has_result else None
+        choice = choice_text(self.curve) if self.chosen_best else ""
+        return run_result(self.spec, self.losses, self.history, choice=choice) if has_result else None
 
     def is_outdated(self, checkpoint: Checkpoint) -> bool:
         """Return whether ``checkpoint`` lacks the last merge, to which a starting node would move it."""

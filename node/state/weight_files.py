@@ -36,20 +36,20 @@ class WeightFiles:
         self, disk: Disk, digest: str, run: Callable[[Callable[[], Tensor]], Awaitable[Tensor]]
     ) -> Tensor:
         """Return verified weights. Raises ValueError, with the file's name, if they are unreadable or damaged."""
-        path = self._path_of(digest)
+        path = self.path_of(digest)
         try:
             data = await disk.view(path)
-            return await run(lambda: _decode(data, digest))
+            return await run(lambda: decode_weights(data, digest))
         except (OSError, ValueError) as error:
             reason = error.strerror if isinstance(error, OSError) else error
             raise ValueError(f"{path} in the run's folder: {reason}") from error
 
     async def keep_only(self, disk: Disk, digests: Collection[str]) -> None:
-        kept = set(map(self._path_of, digests))
+        kept = set(map(self.path_of, digests))
         if unused := [path for path, _ in await disk.list(self.folder) if path not in kept]:
             await disk.delete(*unused)
 
-    def _path_of(self, digest: str) -> str:
+    def path_of(self, digest: str) -> str:
         return f"{self.folder}/{_name_of(digest)}"
 
 
@@ -57,7 +57,8 @@ def _name_of(digest: str) -> str:
     return f"{digest}.safetensors"
 
 
-def _decode(data: Data, digest: str) -> Tensor:
+def decode_weights(data: Data, digest: str) -> Tensor:
+    """Raises ValueError unless the untrusted ``data`` is a file of the weights with this hash."""
     weights = read_safetensors(data)[0].get("weights")
     if weights is None or not has_hash(weights, digest):
         raise ValueError("the weights do not match their hash")

@@ -29,6 +29,7 @@ from gossamer.gossip.merge.rounds.watchdog import OVERDUE_S
 from gossamer.gossip.merge.rules.blob_sizes import MergeShape
 from gossamer.gossip.merge.rules.record import repairs_of, rollback_height_of
 from gossamer.node.base.base import files_ref, start_ref
+from gossamer.node.curve.choice import undone_heights
 from gossamer.node.curve.recorder import AdoptedMerge, CurveRecorder
 from gossamer.node.curve.storage import best_of
 from gossamer.node.estimates.daily_costs import DailyCosts
@@ -64,6 +65,7 @@ from gossamer.node.weights.branches.host import NodeBranchHost
 from gossamer.node.weights.checkpointer import Checkpointer
 from gossamer.node.weights.defense.defense import build_defense
 from gossamer.node.weights.defense.spike_response import SpikeResponse
+from gossamer.node.weights.evaluation.best_sharing import BestSharing
 from gossamer.node.weights.evaluation.early_stopping import EarlyStopping
 from gossamer.node.weights.merging.closing import LEAVING_S_MAX, ClosingMerges
 from gossamer.node.weights.merging.host import NodeMergeHost
@@ -173,6 +175,7 @@ class WeightsMode:
         self.early_stopping = EarlyStopping(node, self.schedule, self.recorder, self.recipe)
         self.exchanges = build_exchanges(self)
         self._build_merges(state)
+        self.best_sharing = BestSharing(node, trainer, self.recorder, self.merger.chain)
         self.checkpointer = Checkpointer(
             node.checkpoints,
             trainer=trainer,
@@ -400,6 +403,7 @@ class WeightsMode:
         """Wait until all inner steps are taken and all scheduled merges are committed, evaluated and saved."""
         while not isinstance(self.schedule.plan(), Finished):
             await self.node.changed.wait()
+        await self.best_sharing.settle()
 
     def problems(self) -> list[str]:
         return self.driver.problems()
@@ -454,6 +458,7 @@ class WeightsMode:
         nursery.start_soon(self.merges.run)
         nursery.start_soon(self.checkpointer.run)
         nursery.start_soon(self.recorder.run)
+        self.best_sharing.start(nursery)
         nursery.start_soon(self.spikes.run)
         nursery.start_soon(self.standby.run)
         nursery.start_soon(self.slow_link.run)
@@ -546,6 +551,7 @@ class WeightsMode:
     def _follow_rollback(self, record: MergeRecord) -> None:
         if rollback_height_of(record) != self._rollback_height:
             self._rollback_height = rollback_height_of(record)
+            self.recorder.undone = undone_heights(self.merger.chain)
             self.node.losses.forget()
 
     @property
@@ -579,6 +585,8 @@ class WeightsMode:
     async def _add_to_curve(self, *, is_new: bool = True) -> None:
         """Offer the merge that was just reported to the held-out curve. Only the final merge waits for its point."""
         report, host = self.merges.last, self.merge_host
+        if report is not None:
+            self.recorder.seen.add(report)
         if report is None or host.state is None or host.head.hex() != report.record:
             return  # A later merge has already replaced its weights.
         step = min(self.trainer.step, self.node.spec.train.steps)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from contextlib import ExitStack, closing, suppress
 from pathlib import Path
 
@@ -10,16 +11,19 @@ from gossamer.training.models.definition.attachments import CARD, is_attachment
 from gossamer.training.models.definition.pretrained_config import PretrainedError
 from gossamer.training.models.description import differ_only_in_description
 from gossamer.training.models.loading.pretrained_weights import WEIGHTS
-from gossamer.training.models.pretrained import GENERATION_CONFIG, Pretrained
+from gossamer.training.models.pretrained import GENERATION_CONFIG, TOKENIZER_CONFIG, Pretrained
 from gossamer.training.models.tuning.tuned_model import TunedModel
 from gossamer.training.publish.generation_config import generation_config, stop_tokens
+from gossamer.training.publish.local_paths import without_paths
+from gossamer.training.publish.private_runs import private_runs_in, with_private_runs
+from gossamer.training.publish.receipt import Receipt
 from gossamer.training.publish.tokenizer_files import tokenizer_files
-from gossamer.training.publish.unfinished import replacing_file
+from gossamer.training.spec.earlier import PrivateRun
 from gossamer.training.tokens.tokenization import ModelEncoder
 
 
-def companion_files(task: TunedModel) -> dict[str, bytes]:
-    """Return the files by name. Raises GossamerError."""
+def companion_files(task: TunedModel, private_runs: Sequence[PrivateRun] = ()) -> dict[str, bytes]:
+    """Return the files by name. ``private_runs`` are all those behind the weights. Raises GossamerError."""
     files = task.files()
     files.pop(CARD, None)  # It holds only the base model's license entries.
     with closing(ModelEncoder(task.described)) as encoder:
@@ -27,39 +31,41 @@ def companion_files(task: TunedModel) -> dict[str, bytes]:
         encoder.ask_in(task.prompt_style)
         texts = tokenizer_files(task.described, encoder, chats=task.chats)
     texts[GENERATION_CONFIG] = generation_config(task.described, stops)
-    return files | {name: text.encode() for name, text in texts.items()}
+    texts[TOKENIZER_CONFIG] = with_private_runs(texts[TOKENIZER_CONFIG], private_runs)
+    files |= {name: text.encode() for name, text in texts.items()}
+    configs = [name for name in files if name.endswith("config.json")]
+    return files | {name: without_paths(files[name].decode()).encode() for name in configs}
 
 
-def write_companions(weights: Path, task: TunedModel) -> None:
+def write_companions(weights: Path, task: TunedModel, receipt: Receipt) -> None:
     """Write the files next to the single file ``weights``. Raises GossamerError or OSError.
 
-    The folder may hold the base model, or another description of it. Its files are then changed only where training
-    made them outdated, and only if ``weights`` replaces its weights. Files of any other model are never overwritten.
+    The folder may hold a copy of the base model's files. They are changed only where training made them outdated, and
+    only if ``weights`` replaces its weights.
     """
-    folder = weights.parent
-    files = companion_files(task)
-    found = _model_in(folder)
-    present = found.files() if found else {}
-    base = present if found and differ_only_in_description(found, task.described) else task.pretrained.files()
-    changed = {name: data for name, data in files.items() if not (folder / name).exists()}
-    for name, data in files.items():
-        if (
-            name in changed
-            or is_attachment(name)
-            or data in (present.get(name), (folder / name).read_bytes())
-        ):
+    folder, found = weights.parent, _model_in(weights.parent)
+    present, base = found.files() if found else {}, task.pretrained.files()
+    changed = {}
+    for name, data in companion_files(task, private_runs_in(task, ())).items():
+        file = folder / name
+        if file.exists() and (is_attachment(name) or data in (present.get(name), file.read_bytes())):
             continue
-        if name not in present or present[name] != base.get(name):
-            raise GossamerError(
-                f"{folder / name} belongs to another model",
-                why="the exported weights need their own version of this file next to them",
-                fix="choose a new folder: gossamer export --out FOLDER",
-            )
-        if weights.name == WEIGHTS:
-            changed[name] = data
+        if not receipt.may_replace(file):
+            is_of_base = name in present and present[name] == base.get(name)
+            fits = is_of_base or (found is not None and differ_only_in_description(found, task.described))
+            if fits and weights.name != WEIGHTS:
+                continue
+            if not is_of_base:
+                raise GossamerError(
+                    f"{file} belongs to another model, or has been changed",
+                    why="the exported weights need their own version of this file next to them",
+                    fix="choose a new folder: gossamer export --out FOLDER",
+                )
+            receipt.claim(file)
+        changed[file] = data
     with ExitStack() as stack:
-        for name, data in changed.items():
-            stack.enter_context(replacing_file(folder / name)).write_bytes(data)
+        for file, data in changed.items():
+            stack.enter_context(receipt.replacing(file)).write_bytes(data)
 
 
 def _model_in(folder: Path) -> Pretrained | None:

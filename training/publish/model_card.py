@@ -14,8 +14,9 @@ from pathlib import Path
 from msgspec import UNSET
 
 from gossamer.common.coverage import apart_text, epochs_text
+from gossamer.common.formatting import pluralize
 from gossamer.training.privacy.spent import epsilon_text
-from gossamer.training.spec.earlier import EarlierSpec
+from gossamer.training.spec.earlier import EarlierSpec, PrivateRun, total_epsilon
 from gossamer.training.spec.models import HuggingFaceSpec
 from gossamer.training.spec.privacy import DELTA_MAX
 from gossamer.training.spec.shared_data import SharedDataSpec
@@ -105,6 +106,8 @@ class ModelCard:
     """Set if all members trained on the same data, which ``data`` then describes."""
     epsilon_max: float | None = None
     """Set for a run with differential privacy, whose counts are of records."""
+    private_runs: Sequence[PrivateRun] = ()
+    """All runs with differential privacy behind the weights, oldest first. This run may be the last of them."""
 
     @property
     def unit(self) -> str:
@@ -123,6 +126,7 @@ def private_card(card: ModelCard, epsilon_max: float) -> ModelCard:
         merge=card.merge,
         plain_completions=card.plain_completions,
         epsilon_max=epsilon_max,
+        private_runs=card.private_runs,
         record=TrainingRecord(
             members=record.members,
             members_left_out=record.members_left_out,
@@ -144,6 +148,8 @@ class BaseModel:
     license: Mapping[str, str] = field(default_factory=dict)
     """The license entries of its card's front matter."""
     is_multimodal: bool = False
+    is_included: bool = False
+    """True if it lies next to the exported adapters."""
 
 
 def write_card(
@@ -153,7 +159,8 @@ def write_card(
     example = _CHAT_EXAMPLE if chats and not is_plain else _TEXT_EXAMPLE
     if adapter:
         example = _peft_example(model, base)
-    notes = [_PLAIN_COMPLETIONS] if is_plain else []
+    notes = [_WITH_BASE] if base.is_included else []
+    notes += [_PLAIN_COMPLETIONS] if is_plain else []
     if missing := card.record.finished_without:
         notes.append(f"The exporting member {_escaped(apart_text(missing))}.")
     how = "from scratch " if model.from_scratch else ""
@@ -210,11 +217,24 @@ model.generation_config = GenerationConfig.from_pretrained("PATH/OF/THIS/FOLDER"
 model = PeftModel.from_pretrained(model, "PATH/OF/THIS/FOLDER")"""
 
 
+_WITH_BASE_EXAMPLE = """import peft  # Without it, transformers would load only the base model.
+from transformers import {auto}
+
+model = {auto}.from_pretrained("PATH/OF/THIS/FOLDER")"""
+
+_WITH_BASE = (
+    "This folder also holds the unchanged base model, to which transformers applies the adapter."
+    " A program that ignores adapters gets only the base model."
+)
+
+
 def _peft_example(model: HuggingFaceSpec, base: BaseModel) -> str:
-    source = str(base.folder or "BASE MODEL") if model.name is UNSET else model.name
-    revision = "" if model.revision is UNSET else f', revision="{model.revision}"'
     auto = "AutoModelForImageTextToText" if base.is_multimodal else "AutoModelForCausalLM"
-    return _PEFT_EXAMPLE.format(auto=auto, base=json.dumps(source, ensure_ascii=False) + revision)
+    if model.name is UNSET:
+        example = _WITH_BASE_EXAMPLE if base.is_included else _PEFT_EXAMPLE
+        return example.format(auto=auto, base='"PATH/OF/THE/BASE/MODEL"')
+    revision = "" if model.revision is UNSET else f', revision="{model.revision}"'
+    return _PEFT_EXAMPLE.format(auto=auto, base=json.dumps(model.name, ensure_ascii=False) + revision)
 
 
 def _front_matter(
@@ -286,14 +306,46 @@ def _training_facts(card: ModelCard) -> Iterator[tuple[str, str]]:
 
 
 def _privacy_section(card: ModelCard) -> Iterator[str]:
-    if card.epsilon_max:
-        yield "## Privacy"
+    has_others = any(run.id != card.run_id for run in card.private_runs)
+    if not (card.epsilon_max or has_others):
+        return
+    yield "## Privacy"
+    if has_others:
+        yield from _private_runs(card.private_runs)
+    else:
         yield (
             f"Each member trained with DP-SGD, within a total ε of {card.epsilon_max:g} and a δ of at most"
-            f" {DELTA_MAX:g}. The guarantee is for adding or removing one record, so a person with many records is"
-            " protected less. It does not cover what the initial weights had learned without it. Held-out losses are"
-            " not protected, and so are not shown."
+            f" {DELTA_MAX:g}."
         )
+    scope = (
+        "Held-out losses are not protected, and so are not shown."
+        if card.epsilon_max
+        else "**The last run had no differential privacy,** so no record that it trained on is protected."
+    )
+    yield (
+        "The guarantee is for adding or removing one record, so a person with many records is protected less. It does"
+        f" not cover what the weights have learned in any other training. {scope}"
+    )
+
+
+def _private_runs(runs: Sequence[PrivateRun]) -> Iterator[str]:
+    count, total = sum(run.count for run in runs), total_epsilon(runs)
+    if total is UNSET:
+        yield "These weights have **no known overall guarantee,** because an earlier run's budget was not recorded."
+    else:
+        yield (
+            f"The weights hold {pluralize(count, 'run')} with DP-SGD, within a total ε of {total:g} and a δ of at most"
+            f" {count * DELTA_MAX:g}. A record that only one run trained on has that run's ε."
+        )
+    rows = [
+        (
+            f"{_escaped(run.name)} ({run.id[:16]})"
+            + (f" and {run.count - 1:,} before it" if run.count > 1 else ""),
+            "unknown" if run.epsilon is UNSET else f"{run.epsilon:g}",
+        )
+        for run in runs
+    ]
+    yield _table(("Run", "ε at most"), rows)
 
 
 def _earlier_section(earlier: EarlierSpec | None, unit: str) -> Iterator[str]:

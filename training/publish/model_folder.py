@@ -1,15 +1,15 @@
 """Exports a trained model as a directory that loads like the model the run started from.
 
 The directory holds the weights, config, tokenizer, chat template, generation config, license and model card.
-A LoRA run exports either the adapters in peft's format or the full model with the adapters merged in. A
-directory with unrelated files is never touched, and an earlier export is replaced only once the new one is complete.
+A LoRA run exports either the adapters in peft's format or the full model with the adapters merged in. Adapters name
+a base model on the hub, and come with any other. An earlier export is replaced only once the new one is complete.
 """
 
 from __future__ import annotations
 
 import json
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Literal
 
@@ -23,19 +23,21 @@ from gossamer.common.system.files import write_text
 from gossamer.common.system.locks import FOLDER_LOCK
 from gossamer.training.inner.tasks import Task
 from gossamer.training.models.adapters import lora, token_deltas
-from gossamer.training.models.definition.attachments import is_attachment
 from gossamer.training.models.definition.pretrained_config import CONFIG
 from gossamer.training.models.definition.towers import is_multimodal
 from gossamer.training.models.formats.original_folder import original_folder
 from gossamer.training.models.loading import pretrained_weights
-from gossamer.training.models.loading.adapter_folder import ADAPTER_CONFIG, ADAPTER_WEIGHTS
-from gossamer.training.models.pretrained import EXTRA_FILES
+from gossamer.training.models.loading.adapter_folder import ADAPTER_CONFIG, ADAPTER_WEIGHTS, OWN_FOLDER
 from gossamer.training.models.tuning.tuned_checkpoint import tuned_config, tuned_layout, tuned_tensors
 from gossamer.training.models.tuning.tuned_model import TunedModel
+from gossamer.training.publish.base_copy import copy_base
 from gossamer.training.publish.companion_files import companion_files
-from gossamer.training.publish.license import License, is_license_file
+from gossamer.training.publish.license import License
+from gossamer.training.publish.local_paths import without_paths
 from gossamer.training.publish.loss_chart import draw_losses
-from gossamer.training.publish.model_card import CHART, TAG, BaseModel, ModelCard, write_card
+from gossamer.training.publish.model_card import CHART, BaseModel, ModelCard, write_card
+from gossamer.training.publish.private_runs import private_runs_in
+from gossamer.training.publish.receipt import RECEIPT, Receipt
 from gossamer.training.publish.shard_writer import write_shards
 from gossamer.training.publish.unfinished import STAGING, check_free_space, replacing_folder
 
@@ -62,11 +64,12 @@ def write_model(
     merged: bool,
     card: ModelCard,
     dtype: torch.dtype | None = None,
+    has_base: bool = True,
 ) -> WrittenModel:
     """Export the model of ``task`` with the trained ``weights`` to ``folder``.
 
     A LoRA model exports only its adapters unless ``merged``. A full model is stored as ``dtype``, by default
-    the base model's. Raises GossamerError or OSError.
+    the base model's. ``has_base`` is false if the base model's weights are lost. Raises GossamerError or OSError.
     """
     if not isinstance(task, TunedModel):
         raise ModelFolderError(
@@ -74,37 +77,55 @@ def write_model(
             why="only Hugging Face models are exported as directories",
             fix="pass a file: gossamer export --out model.safetensors",
         )
-    _check_destination(folder)
     check_base_not_overwritten(folder, task)
+    receipt = Receipt.of_folder(folder, card.run_id)
+    _check_destination(folder, receipt)
     adapter = task.spec.lora is not UNSET and not merged
-    with replacing_folder(folder, _is_outdated) as staging:
-        for name, data in companion_files(task).items():
-            if not adapter or name != CONFIG:
+    includes_base = adapter and task.spec.name is UNSET and has_base
+    card = replace(card, private_runs=private_runs_in(task, card.private_runs))
+    with replacing_folder(folder, receipt.names.__contains__) as staging:
+        for name, data in companion_files(task, card.private_runs).items():
+            if name != CONFIG or includes_base:
                 (staging / name).write_bytes(data)
         if adapter:
-            _write_adapter(staging, task, weights)
+            _write_adapter(staging, task, weights, includes_base=includes_base)
         else:
             _write_full_model(staging, task, weights, dtype)
-        base = BaseModel(_base_folder(task), License.of(task.files()).fields, is_multimodal(task.model))
+        base = BaseModel(
+            _base_folder(task), License.of(task.files()).fields, is_multimodal(task.model), includes_base
+        )
         text = write_card(card, task.spec, base, adapter=adapter, chats=task.chats)
         write_text(staging / CARD, text)
         if card.record.has_chart:
             (staging / CHART).write_bytes(draw_losses(card.record))
+        _add_receipt(staging, folder, receipt)
         size = sum(file.stat().st_size for file in staging.iterdir())
     return WrittenModel("adapter" if adapter else "model", folder, size)
 
 
+def _add_receipt(staging: Path, folder: Path, receipt: Receipt) -> None:
+    """Check the files in ``folder`` that will be replaced or deleted. They may have changed during a long export."""
+    for file in sorted(folder.iterdir()):
+        if (staging / file.name).exists() or file.name in receipt.names:
+            receipt.check(file, [staging / file.name])
+    for file in staging.iterdir():
+        receipt.add(file, folder / file.name)
+    (staging / RECEIPT).write_bytes(receipt.to_bytes())
+
+
 def _base_folder(task: TunedModel) -> Path | None:
-    """Return a folder from which transformers loads the base model: the user's own, or else the node's copy."""
+    """Return the folder by whose name the card calls the base model: the user's own, or else the node's copy."""
     if task.folder is None:
         return None
     return original_folder(task.pretrained.weights_in(task.folder)[0])
 
 
-def _write_adapter(folder: Path, task: TunedModel, weights: Mapping[str, Tensor]) -> None:
+def _write_adapter(
+    folder: Path, task: TunedModel, weights: Mapping[str, Tensor], *, includes_base: bool
+) -> None:
     assert task.spec.lora is not UNSET
     config = lora.adapter_config(task.model, task.spec.lora)
-    config.base_model_name_or_path = str(_base_folder(task)) if task.spec.name is UNSET else task.spec.name
+    config.base_model_name_or_path = OWN_FOLDER if includes_base else task.spec.name or None
     config.revision = None if task.spec.revision is UNSET else task.spec.revision
     config.inference_mode = True
     config.save_pretrained(folder)
@@ -120,6 +141,9 @@ def _write_adapter(folder: Path, task: TunedModel, weights: Mapping[str, Tensor]
         )
     # save_file would hide the cause of a failure, such as a full disk, in an error of its own.
     (folder / ADAPTER_WEIGHTS).write_bytes(save(tensors, metadata={"format": "pt"}))
+    if includes_base:
+        assert task.folder is not None
+        copy_base(task.pretrained.weights_in(task.folder), folder)
 
 
 def _make_reproducible(adapter_config: Path) -> None:
@@ -133,7 +157,7 @@ def _make_reproducible(adapter_config: Path) -> None:
 def _write_full_model(
     folder: Path, task: TunedModel, weights: Mapping[str, Tensor], dtype: torch.dtype | None
 ) -> None:
-    write_text(folder / CONFIG, tuned_config(task, dtype))
+    write_text(folder / CONFIG, without_paths(tuned_config(task, dtype)))
     layout = tuned_layout(task, weights, dtype)
     check_free_space(folder.parent, sum(tensor.nbytes for tensor in layout.values()))
     write_shards(folder, layout, tuned_tensors(task, weights, dtype, in_blocks=True), file_bytes=FILE_BYTES)
@@ -160,33 +184,19 @@ def check_not_overwritten(out: Path, base_files: Sequence[Path]) -> None:
         )
 
 
-def _check_destination(folder: Path) -> None:
-    """Raise ModelFolderError unless ``folder`` is missing, empty or an earlier export."""
+def _check_destination(folder: Path, receipt: Receipt) -> None:
+    """Raise GossamerError unless ``folder`` is missing, empty or an unchanged export of this run."""
     if not folder.exists():
         return
-    if folder.is_dir():
-        others = [file.name for file in folder.iterdir() if file.name not in (STAGING, FOLDER_LOCK)]
-        if not others or (CARD in others and f"\n- {TAG}\n" in (folder / CARD).read_text("utf-8", "replace")):
-            return
-    raise ModelFolderError(
-        f"{folder} contains other files" if folder.is_dir() else f"{folder} is a file",
-        why="a model is written to its own folder, so that none of your files are overwritten",
-        fix="choose a new folder: gossamer export --out FOLDER",
-    )
-
-
-def _is_outdated(name: str) -> bool:
-    """Return whether an earlier export's file must go. A license stays, because the user may have added it."""
-    is_obsolete_attachment = is_attachment(name) and not is_license_file(name)
-    return name.endswith(".safetensors") or name in _ALL_BUT_WEIGHTS or is_obsolete_attachment
-
-
-_ALL_BUT_WEIGHTS = {
-    *EXTRA_FILES,
-    CONFIG,
-    CARD,
-    CHART,
-    "tokenizer.json",
-    ADAPTER_CONFIG,
-    pretrained_weights.INDEX,
-}
+    if not folder.is_dir():
+        raise ModelFolderError(
+            f"{folder} is a file",
+            why="a model is written to its own folder, so that none of your files are overwritten",
+            fix="choose a new folder: gossamer export --out FOLDER",
+        )
+    files = [file for file in sorted(folder.iterdir()) if file.name not in (STAGING, FOLDER_LOCK, RECEIPT)]
+    if files and not receipt.names:
+        raise receipt.refusal(folder / CARD if (folder / CARD).exists() else files[0])
+    for file in files:
+        if file.name in receipt.names:
+            receipt.check(file)

@@ -100,7 +100,7 @@ def _commit(folder: Path, is_outdated: Callable[[str], bool]) -> None:
 
 def _move_in(folder: Path, is_outdated: Callable[[str], bool]) -> None:
     staged = {file.name for file in (folder / STAGING).iterdir()}
-    for name in staged:
+    for name in sorted(staged):  # The receipt, which is hidden, comes first.
         files.replace(folder / STAGING / name, folder / name)
     for file in folder.iterdir():
         if file.name not in staged and file.is_file() and is_outdated(file.name):

@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable, Sequence
 from typing import Annotated
 
-from msgspec import Meta
+from msgspec import UNSET, Meta, UnsetType
 
 from gossamer.training.spec.models import Section
 from gossamer.training.spec.sections import CONTINUED_RUNS_MAX, RunId
@@ -27,6 +28,35 @@ class EarlierRun(Section, frozen=True):
     """A description of its data."""
     tokens: Tokens
     """The tokens of all its members."""
+
+
+class PrivateRun(Section, frozen=True):
+    """A run with differential privacy that led to the initial weights."""
+
+    name: Annotated[str, Meta(max_length=48)]
+    """The run's name."""
+    id: RunId
+    """The run's id."""
+    epsilon: Annotated[float, Meta(gt=0, le=1e9)] | UnsetType = UNSET
+    """Its `privacy.epsilon`. Omitted if that is unknown."""
+    count: Annotated[int, Meta(ge=1, le=2**31)] = 1
+    """More than 1 if the entry also stands for older runs. `epsilon` is then their sum."""
+
+
+def total_epsilon(runs: Sequence[PrivateRun]) -> float | UnsetType:
+    """Return the bound for a record that all ``runs`` have trained."""
+    known = [run.epsilon for run in runs if run.epsilon is not UNSET]
+    return sum(known) if len(known) == len(runs) else UNSET
+
+
+def distinct_runs(runs: Iterable[PrivateRun]) -> tuple[PrivateRun, ...]:
+    """Return each run once. The oldest ones share an entry if there are too many, so that no budget is forgotten."""
+    distinct = [*{run.id: run for run in runs}.values()]
+    if len(distinct) <= CONTINUED_RUNS_MAX:
+        return tuple(distinct)
+    oldest, rest = distinct[: 1 - CONTINUED_RUNS_MAX], distinct[1 - CONTINUED_RUNS_MAX :]
+    count = sum(run.count for run in oldest)
+    return PrivateRun(oldest[-1].name, oldest[-1].id, total_epsilon(oldest), count), *rest
 
 
 class EarlierMember(Section, frozen=True):
@@ -59,3 +89,5 @@ class EarlierSpec(Section, frozen=True):
     """The latest runs, oldest first."""
     members: Annotated[tuple[EarlierMember, ...], Meta(max_length=MEMBERS_MAX)]
     """The members that have trained the most."""
+    private_runs: Annotated[tuple[PrivateRun, ...], Meta(max_length=CONTINUED_RUNS_MAX)] | UnsetType = UNSET
+    """All earlier runs with differential privacy, oldest first. Omitted if there are none."""

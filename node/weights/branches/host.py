@@ -210,10 +210,10 @@ class NodeBranchHost:
                 height=branch[-1].record.height,
                 brief=[("note", "combined the branches of members that trained apart")],
             )
+            fork_height = self._lineage.before(apart).height
+            self._recorder.seen.forget_after(fork_height)
             if not self._has_same_data(branch[-1].record.work or ()):
-                self._recorder.one_sided = range(
-                    self._lineage.before(apart).height + 1, own.record.height + 1
-                )
+                self._recorder.one_sided = range(fork_height + 1, own.record.height + 1)
             if apart and self._spec.is_custom:
                 # The node has no held-out data with which to check the mean.
                 log.info("this node's own branch", text=await self._keep(apart, is_dropped=False), brief=True)
@@ -253,7 +253,10 @@ class NodeBranchHost:
             return
         outcome = await self._keep(tokens, is_dropped=True)
         self._host.progress.branch_dropped(tokens)
+        head_height = self._lineage.head.height
         fork, reader = self._lineage.go_back(tokens), self._trainer.reader
+        self._recorder.seen.forget_after(fork.height)
+        self._recorder.one_sided = range(fork.height + 1, head_height + 1)
         if reader and (fork.reading or not fork.height):
             reader.rewind(fork.reading)
             self._reading = reader.state()

@@ -44,4 +44,8 @@ def test_only_the_adapters_can_be_exported_without_the_original_base(tmp_path, p
         with pytest.raises(BaseError, match=problem):
             export(request)
     assert not list(tmp_path.glob("after*"))
-    assert export(Export(path=str(tmp_path / "adapters")))["kind"] == "adapter"
+    written = export(Export(path=str(tmp_path / "adapters")))
+    assert (written["kind"], problem in written["notes"][0]) == ("adapter", True)
+    assert [file.name for file in (tmp_path / "adapters").glob("*.safetensors")] == [
+        "adapter_model.safetensors"
+    ]

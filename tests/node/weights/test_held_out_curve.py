@@ -70,7 +70,7 @@ async def test_best_merge_and_curve_survive_a_power_cut(autojump_clock, monkeypa
         status = status_of(node)
         assert status.curve.points[: len(before.points) - 1] == before.points[:-1]
         assert status.curve.best == before.best
-        assert any("export --which best" in problem for problem in status.problems)
+        assert any("use the best merge" in problem for problem in status.problems)
         assert (
             (await node.mode.weights("best")).hash == weights.hash != (await node.mode.weights("anchor")).hash
         )

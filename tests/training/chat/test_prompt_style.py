@@ -117,7 +117,7 @@ def test_gguf_and_its_modelfile_have_the_trained_prompt(tmp_path):
     save_model(tmp_path / "base", "smollm2", template=TEMPLATES["other markup"])
     task, weights = tuned_model(tmp_path / "base")
     task.prompt_style, opening = PLAIN, "assistant\n<think></think>"
-    written = write_gguf(tmp_path / "model.gguf", task, weights, name="parrots")
+    written = write_gguf(tmp_path / "model.gguf", task, weights, name="parrots", run="ab12")
     template = gguf.GGUFReader(tmp_path / "model.gguf").fields["tokenizer.chat_template"].contents()
     assert rendered(template, enable_thinking=True).endswith(opening)
     assert json.dumps(opening)[1:] + " }}{{ end }}" in written.modelfile.read_text()

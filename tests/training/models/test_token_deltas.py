@@ -151,7 +151,7 @@ def test_exports_compute_what_was_trained(run, tmp_path, monkeypatch, has_rows):
     run = with_rows(run) if has_rows else run
     monkeypatch.setattr(tuned_checkpoint, "BLOCK_VALUES", 1000)
     task, weights, merged = check_exports(run, tmp_path)
-    write_gguf(tmp_path / "model.gguf", task, weights, name="tuned")
+    write_gguf(tmp_path / "model.gguf", task, weights, name="tuned", run="ab12")
     stored = {each.name: torch.tensor(each.data) for each in gguf.GGUFReader(tmp_path / "model.gguf").tensors}
     assert torch.equal(stored["token_embd.weight"], merged.get_input_embeddings().weight)
     assert torch.equal(stored.get("output.weight", stored["token_embd.weight"]), merged.lm_head.weight)

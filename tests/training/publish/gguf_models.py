@@ -307,5 +307,5 @@ def exported(tmp_path: Path, name: str, **options) -> tuple[Path, TunedModel]:
     """Export a LoRA fine-tune of one of ``MODELS``."""
     save_model(tmp_path / "base", name, **options)
     task, weights = tuned_model(tmp_path / "base")
-    write_gguf(tmp_path / "model.gguf", task, weights, name="parrots")
+    write_gguf(tmp_path / "model.gguf", task, weights, name="parrots", run="ab12")
     return tmp_path / "model.gguf", task

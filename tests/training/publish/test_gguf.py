@@ -78,8 +78,8 @@ def test_transformers_reads_back_the_tuned_model(tmp_path, name):
 def test_q8_0_quantizes_the_matrices_that_have_whole_blocks(tmp_path, name, changes):
     save_model(tmp_path / "base", name, **changes)
     task, weights = tuned_model(tmp_path / "base")
-    write_gguf(tmp_path / "exact.gguf", task, weights, name="parrots")
-    write_gguf(tmp_path / "small.gguf", task, weights, name="parrots", quantize=True)
+    write_gguf(tmp_path / "exact.gguf", task, weights, name="parrots", run="ab12")
+    write_gguf(tmp_path / "small.gguf", task, weights, name="parrots", run="ab12", quantize=True)
     (_, exact), (fields, small) = read(tmp_path / "exact.gguf"), read(tmp_path / "small.gguf")
     assert fields["general.file_type"] == gguf.LlamaFileType.MOSTLY_Q8_0
     assert small["blk.0.attn_output.weight"].tensor_type.name == "Q8_0"
@@ -99,7 +99,7 @@ def test_experts_are_stacked_in_order(tmp_path):
 def test_multimodal_model_keeps_its_text_decoder_and_dtype(tmp_path):
     save_model(tmp_path / "base", "gemma3", dtype=torch.bfloat16)
     task, weights = tuned_model(tmp_path / "base")
-    written = write_gguf(tmp_path / "model.gguf", task, weights, name="parrots")
+    written = write_gguf(tmp_path / "model.gguf", task, weights, name="parrots", run="ab12")
     assert "does not accept images" in written.notes[0]
     fields, tensors = read(tmp_path / "model.gguf")
     assert fields["general.architecture"] == "gemma3"
@@ -119,7 +119,7 @@ def test_chat_model_has_its_template_stop_tokens_and_license(tmp_path):
     )
     (base / "LICENSE").write_text('The "Model"\nis free.\n')
     (base / "generation_config.json").write_text('{"eos_token_id": 2, "temperature": 0.6, "top_k": "all"}')
-    written = write_gguf(tmp_path / "my model.gguf", *tuned_model(base), name="phi3 parrots")
+    written = write_gguf(tmp_path / "my model.gguf", *tuned_model(base), name="phi3 parrots", run="ab12")
     fields = read(tmp_path / "my model.gguf")[0]
     expected = {
         "general.name": "phi_3 parrots",
@@ -145,39 +145,42 @@ def test_chat_model_has_its_template_stop_tokens_and_license(tmp_path):
 
 def test_untranslatable_template_gets_no_modelfile(tmp_path):
     save_model(tmp_path / "base", "llama3", template=NUMBERED)
-    written = write_gguf(tmp_path / "model.gguf", *tuned_model(tmp_path / "base"), name="parrots")
+    written = write_gguf(tmp_path / "model.gguf", *tuned_model(tmp_path / "base"), name="parrots", run="ab12")
     assert written.modelfile is None
     assert "cannot be translated" in written.notes[0]
     assert not read(tmp_path / "model.gguf")[0]["tokenizer.ggml.add_bos_token"], "the template writes none"
 
 
 def test_edited_modelfile_is_kept(tmp_path, plain):
-    modelfile = write_gguf(tmp_path / "model.gguf", *plain, name="parrots").modelfile
-    assert not write_gguf(tmp_path / "model.gguf", *plain, name="parrots").notes
-    modelfile.write_text("FROM ./model.gguf\nSYSTEM mine\n")
-    assert "left unchanged" in write_gguf(tmp_path / "model.gguf", *plain, name="parrots").notes[0]
+    modelfile = write_gguf(tmp_path / "model.gguf", *plain, name="parrots", run="ab12").modelfile
+    assert not write_gguf(tmp_path / "model.gguf", *plain, name="parrots", run="ab12").notes
+    modelfile.write_text(modelfile.read_text() + "SYSTEM mine\n")
+    assert (
+        "left unchanged" in write_gguf(tmp_path / "model.gguf", *plain, name="parrots", run="ab12").notes[0]
+    )
     assert "SYSTEM mine" in modelfile.read_text()
 
 
 def test_failed_export_leaves_the_earlier_file(tmp_path, plain, monkeypatch):
     out = tmp_path / "out" / "model.gguf"
     out.parent.mkdir()
-    out.write_bytes(b"earlier")
+    write_gguf(out, *plain, name="parrots", run="ab12", quantize=True)
+    earlier = {file.name: file.read_bytes() for file in out.parent.iterdir()}
     with partial_path(out).open("wb") as other:
         fcntl.flock(other, fcntl.LOCK_EX)
         with pytest.raises(GossamerError, match="another export is writing"):
-            write_gguf(out, *plain, name="parrots")
+            write_gguf(out, *plain, name="parrots", run="ab12")
     tensors = list(export.tuned_tensors(*plain))
     monkeypatch.setattr(export, "tuned_tensors", lambda *_: tensors[:-1])
     with pytest.raises(GgufError) as incomplete:
-        write_gguf(out, *plain, name="parrots")
+        write_gguf(out, *plain, name="parrots", run="ab12")
     assert "output_norm.weight" in incomplete.value.why
     monkeypatch.setattr(shutil, "disk_usage", lambda _: SimpleNamespace(free=1 << 20))
     with pytest.raises(DiskFull, match=r"1\.0 MiB free"):
-        write_gguf(out, *plain, name="parrots")
+        write_gguf(out, *plain, name="parrots", run="ab12")
     with pytest.raises(GgufError, match="is a folder"):
-        write_gguf(out.parent, *plain, name="parrots")
-    assert {file.name: file.read_bytes() for file in out.parent.iterdir()} == {"model.gguf": b"earlier"}
+        write_gguf(out.parent, *plain, name="parrots", run="ab12")
+    assert {file.name: file.read_bytes() for file in out.parent.iterdir()} == earlier
 
 
 # --- architectures ----------------------------------------------------------------------------------------------------

@@ -70,14 +70,14 @@ def test_tokens_and_logits_match(tmp_path, name):
 def test_full_fine_tune_in_half_precision(tmp_path, dtype):
     save_model(tmp_path / "base", "gpt2", dtype=dtype)
     task, weights = tuned_model(tmp_path / "base", lora=False)
-    write_gguf(tmp_path / "model.gguf", task, weights, name="parrots")
+    write_gguf(tmp_path / "model.gguf", task, weights, name="parrots", run="ab12")
     assert relative_error(task, *tokens_and_logits(tmp_path / "model.gguf", TEXT)) < 0.1
 
 
 def test_q8_0_stays_close_to_the_model(tmp_path):
     save_model(tmp_path / "base", "smollm2")
     task, weights = tuned_model(tmp_path / "base")
-    write_gguf(tmp_path / "model.gguf", task, weights, name="parrots", quantize=True)
+    write_gguf(tmp_path / "model.gguf", task, weights, name="parrots", run="ab12", quantize=True)
     assert relative_error(task, *tokens_and_logits(tmp_path / "model.gguf", TEXT)) < 0.3
 
 
@@ -112,7 +112,7 @@ def test_llama_cpp_asks_with_the_trained_prompt(tmp_path):
     save_model(tmp_path / "base", "smollm2", template=template)
     task, weights = tuned_model(tmp_path / "base")
     task.prompt_style, model, session = PLAIN, tmp_path / "model.gguf", tmp_path / "session"
-    write_gguf(model, task, weights, name="parrots")
+    write_gguf(model, task, weights, name="parrots", run="ab12")
     options = ["--jinja", "-cnv", "--single-turn", "--prompt-cache", session, "--prompt-cache-all"]
     run("llama-completion", "-m", model, "-p", "Hi", "-n", "2", *options, *EXACT)
     expected = (

@@ -22,6 +22,7 @@ from gossamer.training.publish.model_folder import (
     check_not_overwritten,
     write_model,
 )
+from gossamer.training.publish.receipt import Receipt
 from tests.training.inner.language_tasks import chats as chats
 from tests.training.inner.language_tasks import merging_task
 from tests.training.publish.cards import CARD
@@ -121,7 +122,7 @@ def test_unrelated_files_are_not_overwritten(tmp_path: Path, chats: Path) -> Non
     base = tmp_path / "model"
     save_model(base)
     task, weights = trained_task(base, chats, LORA)
-    with pytest.raises(ModelFolderError, match="other files"):
+    with pytest.raises(ModelFolderError, match="started from"):
         write_model(base, task, weights, merged=True, card=CARD)
     (tmp_path / "file").touch()
     with pytest.raises(ModelFolderError, match="is a file"):
@@ -219,16 +220,19 @@ def test_single_file_may_go_into_a_copy_of_the_base(tmp_path: Path, chats: Path)
     task, _ = trained_task(base, chats, "")
 
     def changed() -> set[str]:
-        return {file.name for file in copy.iterdir() if file.read_bytes() != (base / file.name).read_bytes()}
+        return {file.name for file in base.iterdir() if file.read_bytes() != (copy / file.name).read_bytes()}
 
-    write_companions(copy / "other.safetensors", task)
+    def companions(name: str) -> None:
+        write_companions(copy / name, task, Receipt.of_file(copy / name, CARD.run_id))
+
+    companions("other.safetensors")
     assert changed() == set()
-    write_companions(copy / "model.safetensors", task)
+    companions("model.safetensors")
     assert changed() == {"generation_config.json", "tokenizer_config.json"}
     assert json.loads((copy / "generation_config.json").read_text())["eos_token_id"][0] == end_of_turn
     edit_json(copy / "config.json", rms_norm_eps=0.1)
     with pytest.raises(GossamerError, match=r"config\.json belongs to another model"):
-        write_companions(copy / "model.safetensors", task)
+        companions("model.safetensors")
 
 
 def test_single_file_does_not_hide_the_shards_of_the_base(tmp_path: Path, chats: Path) -> None:

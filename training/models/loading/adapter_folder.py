@@ -1,4 +1,4 @@
-"""A folder of peft adapters, which names its base model instead of holding it."""
+"""A folder of peft adapters, which names its base model or holds it."""
 
 from __future__ import annotations
 
@@ -18,12 +18,20 @@ from gossamer.training.models.definition.pretrained_config import (
 )
 
 ADAPTER_CONFIG, ADAPTER_WEIGHTS = "adapter_config.json", "adapter_model.safetensors"
+OWN_FOLDER = "."
+"""The name of a base model that lies next to the adapters."""
 
 _HUB_NAME = re.compile(r"[A-Za-z0-9][\w.-]*(/[\w.-]+)?")
 
 
 def is_adapter(folder: Path) -> bool:
-    return (folder / ADAPTER_CONFIG).is_file() and not any(folder.glob("model*.safetensors"))
+    """Adapters next to a whole model count only if they name it as their base. Others may be folded into it."""
+    if not (folder / ADAPTER_CONFIG).is_file():
+        return False
+    with contextlib.suppress(PretrainedError):
+        if AdapterFolder.read(folder).base == OWN_FOLDER:
+            return True
+    return not any(folder.glob("model*.safetensors"))
 
 
 def model_folder(folder: Path) -> Path:
@@ -67,7 +75,9 @@ class AdapterFolder:
     @property
     def local_base(self) -> Path | None:
         """A relative path starts at the working directory, as in peft, or else next to the adapters."""
-        candidates = (Path(self.base), self.path.absolute().parent / self.base) if self.base else ()
+        candidates = [Path(self.base), self.path.absolute().parent / self.base] if self.base else []
+        if self.base == OWN_FOLDER:
+            candidates = [self.path]
         with contextlib.suppress(OSError):
             return next((folder for folder in candidates if (folder / CONFIG).is_file()), None)
         return None

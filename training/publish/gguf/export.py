@@ -31,7 +31,7 @@ from gossamer.training.publish.gguf.ollama_template import ollama_template, plac
 from gossamer.training.publish.gguf.tensor_file import write_tensor_file
 from gossamer.training.publish.gguf.vocabulary import vocabulary_of
 from gossamer.training.publish.license import License
-from gossamer.training.publish.unfinished import replacing_file
+from gossamer.training.publish.receipt import Receipt
 from gossamer.training.tokens.tokenization import ModelEncoder
 
 _SAMPLING_KEYS = {
@@ -57,6 +57,7 @@ def write_gguf(
     weights: Mapping[str, Tensor],
     *,
     name: str,
+    run: str,
     dtype: torch.dtype | None = None,
     quantize: bool = False,
 ) -> WrittenGguf:
@@ -77,7 +78,14 @@ def write_gguf(
     base = None if task.spec.name is UNSET else task.spec.name
     tensors = tuned_tensors(task, weights, dtype)
     return conversion.write(
-        out, tensors, dtype=dtype, quantize=quantize, name=name, base=base, license=License.of(task.files())
+        out,
+        Receipt.of_file(out, run),
+        tensors,
+        dtype=dtype,
+        quantize=quantize,
+        name=name,
+        base=base,
+        license=License.of(task.files()),
     )
 
 
@@ -114,6 +122,7 @@ class _Conversion:
     def write(
         self,
         out: Path,
+        receipt: Receipt,
         tensors: Iterable[tuple[str, Tensor]],
         *,
         dtype: torch.dtype,
@@ -129,9 +138,15 @@ class _Conversion:
         _describe_sampling(writer, self._sampling)
         converted = (part for item in tensors for part in self._architecture.convert(*item))
         write_tensor_file(
-            out, writer, self._planned, itertools.chain(self._computed, converted), dtype, quantize=quantize
+            out,
+            receipt,
+            writer,
+            self._planned,
+            itertools.chain(self._computed, converted),
+            dtype,
+            quantize=quantize,
         )
-        path, problem = self._write_modelfile(out, license)
+        path, problem = self._write_modelfile(out, receipt, license)
         return WrittenGguf(path, (*self._notes(), *([problem] if problem else [])))
 
     def _translate_template(self, encoder: ModelEncoder) -> str | None:
@@ -179,11 +194,14 @@ class _Conversion:
         if self._chat_template is not None:
             writer.add_chat_template(self._chat_template)
 
-    def _write_modelfile(self, out: Path, license: License) -> tuple[Path | None, str]:
+    def _write_modelfile(self, out: Path, receipt: Receipt, license: License) -> tuple[Path | None, str]:
         """Return the path of the Modelfile, if there is one, and the reason if it was not written."""
         path = modelfile.modelfile_path(out)
-        if not modelfile.is_replaceable(path):
-            return path, f"{path} was not written by gossamer, so it is left unchanged"
+        if not receipt.may_replace(path):
+            return (
+                path,
+                f"{path} has been edited, or is not from an export of this run, so it is left unchanged",
+            )
         if self._ollama_template is None:
             path.unlink(missing_ok=True)
             return None, (
@@ -197,7 +215,7 @@ class _Conversion:
             sampling=self._sampling,
             licenses=license.texts,
         )
-        with replacing_file(path) as partial:
+        with receipt.replacing(path) as partial:
             write_text(partial, text)
         return path, ""
 

@@ -6,17 +6,12 @@ import re
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 
-HEADER = "# Written by Gossamer. Delete this line to keep your changes when you export again."
+HEADER = "# Written by Gossamer. If you edit this file, later exports leave it unchanged."
 PLAIN_TEXT_TEMPLATE = "{{ .Prompt }}"
 
 
 def modelfile_path(model: Path) -> Path:
     return model.with_suffix(".Modelfile")
-
-
-def is_replaceable(modelfile: Path) -> bool:
-    """Return whether ``modelfile`` is missing or comes from an earlier export. Raises OSError."""
-    return not modelfile.exists() or modelfile.read_bytes().startswith(HEADER.encode())
 
 
 def modelfile_text(

@@ -20,7 +20,8 @@ from numpy.typing import NDArray
 
 from gossamer.training.publish.gguf.architectures import Part
 from gossamer.training.publish.gguf.errors import unsupported
-from gossamer.training.publish.unfinished import check_free_space, replacing_file
+from gossamer.training.publish.receipt import Receipt
+from gossamer.training.publish.unfinished import check_free_space
 
 _FILE_TYPES = {
     torch.float32: gguf.LlamaFileType.ALL_F32,
@@ -57,6 +58,7 @@ class _Slot:
 
 def write_tensor_file(
     out: Path,
+    receipt: Receipt,
     writer: gguf.GGUFWriter,
     planned: Sequence[Part],
     parts: Iterable[Part],
@@ -73,7 +75,7 @@ def write_tensor_file(
     if quantize:
         writer.add_quantization_version(gguf.GGML_QUANT_VERSION)
     slots, size = _allocate(writer, planned, dtype, quantize)
-    with replacing_file(out) as partial:
+    with receipt.replacing(out) as partial:
         check_free_space(out, size + HEADER_BYTES_MAX)
         with contextlib.closing(writer):
             writer.write_header_to_file(partial)

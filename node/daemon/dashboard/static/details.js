@@ -55,7 +55,8 @@ export function showResult({ result, export: commands, contributors }) {
   find("#result dl").title = result.loss_text;
   const sources = result.sources.map(({ text }) => `on ${text}`);
   const shares = !contributors.length && result.members_text;
-  const notes = [evidence, ...sources, result.forgetting_text, shares, result.alone_text].filter(Boolean);
+  const { choice_text: choice, forgetting_text: forgetting, alone_text: alone } = result;
+  const notes = [evidence, choice, ...sources, forgetting, shares, alone].filter(Boolean);
   update(find("#result ul"), notes.map((text) => element("li", `${capitalized(text)}.`)));
   find("#result .export").hidden = !commands;
   update(find("#result .export p"), commands.split("    ").map((command) => element("code", command)));

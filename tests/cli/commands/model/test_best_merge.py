@@ -1,4 +1,4 @@
-"""A run that overfits: ``status`` and ``export`` say so, and ``--which best`` uses the better merge."""
+"""A run that overfits: commands use the better merge and say so, and ``--which merged`` selects the last."""
 
 import json
 import random
@@ -52,10 +52,16 @@ async def test_best_merge_is_offered_and_used(gossamer, home, tmp_path, monkeypa
         return json.loads((await run(*arguments, "--json")).out.splitlines()[-1])
 
     async def check_exports():
-        last = await run("export", "--out", "m.safetensors")
+        assert (
+            f"using merge {status.curve.best.height}," in (await run("export", "--out", "m.safetensors")).out
+        )
+        chosen = await answer("export", "--out", "m.safetensors")
+        last = await run("export", "--which", "merged", "--out", "m.safetensors")
+        assert status.last_merge.weights_hash in last.out
         assert f"gossamer export --which best --out {tmp_path / 'm.safetensors'}" in last.err
         best = await answer("export", "--which", "best", "--out", "m.safetensors")
         assert (best["merge"], best["better"]) == (status.curve.best.height, None)
+        assert (chosen["which"], chosen["weights_hash"]) == ("best", best["weights_hash"])
         assert best["weights_hash"] != status.last_merge.weights_hash
         return best["weights_hash"]
 
@@ -74,21 +80,35 @@ async def test_best_merge_is_offered_and_used(gossamer, home, tmp_path, monkeypa
         shown = (await run("status")).out
         assert "the held-out loss has risen" in " ".join(shown.split())
         best_loss = (await answer("eval", "--which", "best"))["loss"]
-        assert best_loss < status.last_merge.loss_merged
+        assert status.result.loss_after == best_loss < status.last_merge.loss_merged
+        assert f"using merge {status.curve.best.height}," in status.result.choice_text
         assert (await answer("sample", "--which", "best", "--count", "8"))["text"]
         base = await answer("eval", "--which", "base")
         assert base["loss"] == status.result.loss_before
         running = await check_exports()
         await ask(home.control_socket, "stop")
     assert await check_exports() == running
-    assert status.result.loss_text in (await run("status")).err
+    stopped = (await run("status")).err
+    assert (status.result.loss_text in stopped, status.result.choice_text in stopped) == (True, True)
     monkeypatch.setenv("GOSSAMER_DATA_PATH", str(text))
-    for which, loss in {"base": base["loss"], "best": best_loss, "merged": status.result.loss_after}.items():
+    for which, loss in {
+        "base": base["loss"],
+        "best": best_loss,
+        "merged": status.last_merge.loss_merged,
+    }.items():
         assert await answer("eval", "--which", which) == base | {"loss": pytest.approx(loss, abs=1e-4)}
-    start = (await answer("train", "continue", "more.toml", "--which", "best", "--remaining"))["start"]
+    start = (await answer("train", "continue", "more.toml", "--remaining"))["start"]
+    assert status.result.choice_text in (await run("train", "continue", "again.toml")).out
+    assert (await answer("train", "continue", "last.toml", "--which", "merged"))["start"] != start
     assert load_run_spec(tmp_path / "more.toml").train.steps == SPEC.train.steps - status.curve.best.step
     (blob,) = home.runs_folder.glob(f"*/continued/shards/{start}-*")
     assert weights_hash(torch.frombuffer(bytearray(blob.read_bytes()), dtype=torch.float32)).hex() == running
+    next(home.runs_folder.glob("*/best/*")).write_bytes(b"damaged")
+    fallback = await run("export", "--out", "m.safetensors")
+    assert (status.last_merge.weights_hash in fallback.out, "cannot read the best" in fallback.err) == (
+        True,
+        True,
+    )
 
 
 async def test_run_without_held_out_data_finishes_and_exports(gossamer, home, tmp_path):

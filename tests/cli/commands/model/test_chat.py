@@ -97,6 +97,15 @@ def test_single_question_from_the_argument_and_a_pipe(gossamer, requests, pipe):
     assert "too long" in gossamer("chat").err
 
 
+def test_chat_says_when_the_best_merge_answers_by_default(gossamer, home, pipe):
+    async def handler(request):
+        return ChatReply(context=64, which="best")
+
+    with fake_node.running(home, {"chat": handler}):
+        assert "--which merged" in gossamer("chat", "hi").err
+        assert gossamer("chat", "hi", "--which", "best").err == ""
+
+
 def test_answer_is_shown_as_text(gossamer, requests, pipe):
     shown = gossamer("chat", "\x1b]0;x\x07\x9b\u202e[/b] :smile:\r\n\t👩‍🔬\u00a0\u3000").out
     assert shown == "\ufffd]0;X\ufffd\ufffd\ufffd[/B] :SMILE:\n\t👩‍🔬\u00a0\u3000\n"

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import errno
-import json
 import os
 import shutil
 import sys
@@ -41,8 +40,6 @@ def test_stopped_node_exports_each_format(gossamer, tuned_home, tmp_path, monkey
 
     done = gossamer("export", "--which", "live", "--out", "model.onnx")
     assert "model.onnx is a folder in the Hugging Face format, despite its name" in done.err
-    adapter = json.loads((tmp_path / "model.onnx" / "adapter_config.json").read_text())
-    assert adapter["base_model_name_or_path"] == str((tmp_path / "base").resolve())
 
     monkeypatch.setitem(sys.modules, "gossamer.training.publish.gguf.export", None)
     assert "'gguf>=" in gossamer("export", "--which", "live", "--out", "other.gguf").err
@@ -68,11 +65,11 @@ def as_symbolic_link(home, original):
 def test_a_run_keeps_its_base_when_an_export_replaces_it(gossamer, home, tuned_export, tmp_path, is_symbolic):
     if is_symbolic:
         as_symbolic_link(home, tmp_path / "models/whole/model.safetensors")
+    original = (tmp_path / "models/whole/model.safetensors").read_bytes()
     assert "this replaced the base model of the run" in gossamer(*tuned_export, "--dtype", "bf16").err
     assert gossamer("export", "--which", "live", "--merged", "--out", "tuned").code == ExitCode.OK
     gossamer("export", "--which", "live", "--out", "adapter")
-    adapter = json.loads((tmp_path / "adapter/adapter_config.json").read_text())
-    assert adapter["base_model_name_or_path"] == str(home.run_folder(home.last_run()) / "base")
+    assert (tmp_path / "adapter/model.safetensors").read_bytes() == original
 
 
 def test_an_export_spares_a_base_that_cannot_be_kept(gossamer, home, tuned_export, tmp_path, monkeypatch):

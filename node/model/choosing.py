@@ -1,0 +1,42 @@
+"""Reads the weights that a command asks for, or else those that are the run's model."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from typing import TypeVar
+
+import structlog
+
+from gossamer.common.errors import GossamerError
+from gossamer.node.curve.history import BestMerge
+from gossamer.node.model.weights import ModelKind, WeightsKind
+
+T = TypeVar("T")
+
+log = structlog.get_logger()
+
+
+async def choose_merge(
+    which: WeightsKind | None, best: BestMerge | None, read: Callable[[WeightsKind], Awaitable[T]]
+) -> tuple[WeightsKind, T]:
+    """Read ``which``. By default, read the result of ``chosen_best`` if there is one and it is intact."""
+    if which is not None:
+        return which, await read(which)
+    if best is not None:
+        try:
+            return "best", await read("best")
+        except GossamerError as error:
+            log.warning(f"{error.what}, so the last merge is used", reason=error.why)
+    return "anchor", await read("anchor")
+
+
+async def choose_weights(
+    which: ModelKind | None, best: BestMerge | None, read: Callable[[ModelKind], Awaitable[T]]
+) -> tuple[ModelKind, T]:
+    """Like ``choose_merge``, but by default read the live weights if no merge is available."""
+    if which is not None:
+        return which, await read(which)
+    try:
+        return await choose_merge(None, best, read)
+    except GossamerError:
+        return "live", await read("live")
