@@ -17,7 +17,6 @@ from gossamer.node.base.base_source import BaseSource
 from gossamer.node.compute import Compute
 from gossamer.node.daemon.context import DaemonContext
 from gossamer.node.model.last_result import (
-    DATA_DESCRIPTIONS,
     check_has_base,
     has_plain_completions,
     model_without_weights,
@@ -62,7 +61,7 @@ class UnloadedModel:
         folder, data = context.home.run_folder(run_id(spec)), await read_trained_data(context.disk)
         return await in_thread(model_without_weights, spec, pretrained, folder, data)
 
-    async def export(self, request: WriteExport, weights: Mapping[str, Tensor], data: str) -> dict[str, Any]:
+    async def export(self, request: WriteExport, weights: Mapping[str, Tensor]) -> dict[str, Any]:
         spec = self._context.spec
         check_has_base(spec, self._context.home.run_folder(run_id(spec)))
         model, _ = await self.build()
@@ -72,7 +71,6 @@ class UnloadedModel:
             spec,
             model,
             Weights(dict(weights), request.weights_hash),
-            data=data or DATA_DESCRIPTIONS[str(spec.data.__struct_config__.tag)],
             provenance=request.provenance,
             record=request.record,
             base_files=request.base_files,
@@ -97,7 +95,7 @@ class TrainersModel:
                 raise
         if not isinstance(request, WriteExport):
             raise TrainerPaused
-        return cast(T, await self._unloaded.export(request, weights, self.facts.data))
+        return cast(T, await self._unloaded.export(request, weights))
 
 
 class OwnModel:
@@ -138,7 +136,6 @@ class ProgramsModel:
             self._spec,
             None,
             Weights({**unmerged, **weights}, request.weights_hash),
-            data="",
             provenance=request.provenance,
             record=request.record,
             base_files=(),

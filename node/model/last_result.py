@@ -50,13 +50,6 @@ from gossamer.training.spec.sections import JsonlDataSpec
 from gossamer.training.spec.tensor_table import unpack_table
 from gossamer.training.tokens.tokenization import ModelEncoder
 
-DATA_DESCRIPTIONS = {
-    "stdlib": "Python's standard library",
-    "text": "its own texts",
-    "jsonl": "its own examples",
-    "npz": "its own examples",
-}
-
 
 async def export_last(home: Home, run: PastRun, request: Export, plain_completions: bool) -> dict[str, Any]:
     """Export the model of a node that is not running, given the setting ``plain_completions``. Raises GossamerError."""
@@ -78,7 +71,6 @@ async def export_last(home: Home, run: PastRun, request: Export, plain_completio
         run.spec,
         model,
         Weights(unmerged_tensors(home.run_folder(run.id)) | layout.views(values), digest),
-        data=DATA_DESCRIPTIONS[str(run.spec.data.__struct_config__.tag)],
         provenance=with_result(provenance, digest, run.spec, stored.measurements, history),
         record=training_record(history, provenance.curve.summary(), provenance.merge, earlier),
         base_files=await base_files(disk),

@@ -48,6 +48,13 @@ WEIGHTS_SUFFIX = ".safetensors"
 FILE_NAME = "model.safetensors"
 """The file name used if a single-file export is given an existing folder."""
 _DTYPES = {"fp32": torch.float32, "bf16": torch.bfloat16, None: None}
+_OWN_DATA = {
+    "stdlib": "Python's standard library",
+    "text": "its own texts",
+    "jsonl": "its own examples",
+    "npz": "its own examples",
+}
+"""What a card says of data that was not shared. The data's summary would name its files and columns."""
 
 
 def with_result(
@@ -71,7 +78,6 @@ def write_result(
     model: Task | TunedModel | None,
     weights: Weights,
     *,
-    data: str,
     provenance: Provenance,
     record: TrainingRecord,
     base_files: Sequence[Path],
@@ -79,7 +85,7 @@ def write_result(
 ) -> dict[str, Any]:
     """Write the export and return a summary of it. Raises GossamerError.
 
-    ``model`` is None unless it is a Hugging Face model. ``data`` describes the training data.
+    ``model`` is None unless it is a Hugging Face model.
     ``base_files`` are the user's own copy of the base model, which is never overwritten.
     """
     out, run, merge = Path(request.path), run_id(spec).hex(), provenance.merge
@@ -95,7 +101,7 @@ def write_result(
             card = ModelCard(
                 run=spec.name,
                 run_id=run,
-                data=shared_text(spec) if shared else data,
+                data=shared_text(spec) if shared else _OWN_DATA[str(spec.data.__struct_config__.tag)],
                 shared=shared,
                 tokens=provenance.tokens,
                 loss_before=result.loss_before if result else None,

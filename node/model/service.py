@@ -127,7 +127,6 @@ class ModelService:
             self._spec,
             self._task,
             Weights({**weights, **self._frozen_adapters}, request.weights_hash),
-            data=self._task.summary,
             provenance=request.provenance,
             record=request.record,
             base_files=request.base_files,

@@ -18,6 +18,7 @@ from gossamer.common.errors import GossamerError
 from gossamer.node.daemon.control.endpoints import LoopbackEndpoint
 from gossamer.node.daemon.control.socket import ask
 from gossamer.node.home.folder import Home
+from gossamer.training.publish.receipt import RECEIPT
 from gossamer.training.spec.recipe_rules import LATEST
 from tests.process.swarm import ENDLESS, gossamer, with_steps
 from tests.sources import ROOT
@@ -161,6 +162,7 @@ def assert_same_export(first: Path, second: Path) -> None:
     """The model card and its chart describe the node's own view of the run, so they may differ."""
     assert sorted(os.listdir(first)) == sorted(os.listdir(second))
     compared = [file.name for file in first.iterdir() if file.suffix not in (".md", ".png", ".svg")]
+    compared.remove(RECEIPT)  # It has the card's hash.
     assert "adapter_model.safetensors" in compared
     assert [name for name in compared if (first / name).read_bytes() != (second / name).read_bytes()] == []
     assert b"\r" not in (second / "README.md").read_bytes()

@@ -24,7 +24,6 @@ def test_only_the_adapters_can_be_exported_without_the_original_base(tmp_path, p
         spec=run.spec,
         model=trainer.task,
         weights=Weights(trainer.layout.views(trainer.read()), bytes(32)),
-        data="text",
         provenance=Provenance(1, None),
         record=TrainingRecord(),
         base_files=[],

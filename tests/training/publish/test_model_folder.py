@@ -14,7 +14,6 @@ import yaml
 from safetensors.torch import load_file
 
 from gossamer.common.errors import GossamerError
-from gossamer.training.inner.language_task import LanguageTask
 from gossamer.training.publish.companion_files import companion_files, write_companions
 from gossamer.training.publish.model_folder import (
     ModelFolderError,
@@ -24,25 +23,11 @@ from gossamer.training.publish.model_folder import (
 )
 from gossamer.training.publish.receipt import Receipt
 from tests.training.inner.language_tasks import chats as chats
-from tests.training.inner.language_tasks import merging_task
 from tests.training.publish.cards import CARD
+from tests.training.publish.trained_tasks import LORA, trained_task
 from tests.training.tiny_models import CHATML, CONTEXT, edit_json, save_model
 
 TOKENS = torch.arange(2 * CONTEXT).view(2, CONTEXT)
-LORA = "[model.lora]\nrank = 4\n"
-
-
-def trained_task(directory: Path, data: Path, lora: str) -> tuple[LanguageTask, dict[str, torch.Tensor]]:
-    """Return a task and weights that differ from its base model's."""
-    task = merging_task(directory, data, lora=lora, source="jsonl")
-    assert isinstance(task, LanguageTask)
-    generator = torch.Generator().manual_seed(0)
-    weights = {}
-    for name, parameter in task.model.named_parameters():
-        if parameter.requires_grad:
-            parameter.data += 0.1 * torch.randn(parameter.shape, generator=generator)
-            weights[name] = parameter.detach().clone()
-    return task, weights
 
 
 def logits_of(model: Any) -> torch.Tensor:

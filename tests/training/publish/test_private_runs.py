@@ -23,7 +23,7 @@ from gossamer.training.spec.run_spec import parse_run_spec, run_id, spec_as_toml
 from tests.cli.commands.stored_runs import store_run
 from tests.training.inner.language_tasks import chats as chats
 from tests.training.publish.cards import CARD
-from tests.training.publish.test_model_folder import LORA, trained_task
+from tests.training.publish.trained_tasks import LORA, trained_task
 from tests.training.tiny_models import edit_json, save_model
 
 SPEC = parse_run_spec(f"""

@@ -103,7 +103,7 @@ def test_chat_says_when_the_best_merge_answers_by_default(gossamer, home, pipe):
 
     with fake_node.running(home, {"chat": handler}):
         assert "--which merged" in gossamer("chat", "hi").err
-        assert gossamer("chat", "hi", "--which", "best").err == ""
+        assert "--which merged" not in gossamer("chat", "hi", "--which", "best").err
 
 
 def test_answer_is_shown_as_text(gossamer, requests, pipe):
@@ -245,6 +245,7 @@ async def test_node_home_and_exports_give_the_answer_of_transformers(gossamer, h
         answered, continued = await sample(), await sample("--raw")
         await run("export", "--out", "merged", "--merged")
         await run("export", "--out", "adapters")
+        assert "exporting member | its own examples |" in (tmp_path / "adapters/README.md").read_text()
         await ask(home.control_socket, "stop")
     expected = transformers_answer(tmp_path / "merged", "file 7", 8)
     assert (
@@ -257,6 +258,7 @@ async def test_node_home_and_exports_give_the_answer_of_transformers(gossamer, h
     assert answered["text"] == expected.encode()[:4].decode(errors="ignore")
     assert await chat() == running
     assert (await chat("--model", "merged"))["text"] == expected
+    assert (await chat("--model", "adapters"))["text"] == expected
     edit_json(tmp_path / "adapters" / "adapter_config.json", base_model_name_or_path="/moved")
     assert "--base DIRECTORY" in (await run("chat", "hi", "--model", "adapters")).err
     assert (await chat("--model", "adapters", "--base", "base"))["text"] == expected

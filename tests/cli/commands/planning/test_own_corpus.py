@@ -139,9 +139,9 @@ def test_every_export_and_the_chat_describe_the_trained_model(ok, gossamer, trai
     assert transformers.AutoConfig.from_pretrained("longer").max_position_embeddings == 32
 
     # Single files of runs with one shape may share a folder, which describes its model.safetensors.
-    for name, positions in (("other", 16), ("model", 32)):
-        ok("export", "--which", "live", "--out", f"single/{name}.safetensors")
-        assert transformers.AutoConfig.from_pretrained("single").max_position_embeddings == positions
+    ok("export", "--which", "live", "--out", "single/other.safetensors")
+    assert "another run" in gossamer("export", "--which", "live", "--out", "single/model.safetensors").err
+    assert transformers.AutoConfig.from_pretrained("single").max_position_embeddings == 16
 
 
 def test_a_table_of_positions_keeps_its_size(ok, train):
