@@ -202,7 +202,7 @@ class FakeNode:
         return self.preview
 
     async def _export(self, params: Export) -> object:
-        if params.which == "anchor":
+        if params.which in (None, "anchor"):
             raise GossamerError("there is no merged model yet", why="none was made", fix="gossamer merge now")
         self.requests.append(params)
         if not self.has_private_tmp:
