@@ -15,6 +15,8 @@ from gossamer.node.home.folder import Home
 from gossamer.node.runs.run_options import OPTIONS_FILE
 from gossamer.node.shared_data.location import folder_name
 from gossamer.node.shared_data.origins import origin_of
+from gossamer.node.shared_data.provenance import Provenance
+from gossamer.node.shared_data.records import waiting_folder
 from gossamer.training.data.documents import DataError
 from gossamer.training.data.files.text_files import DataFile, find_files
 from gossamer.training.data.parsing.columns import Columns
@@ -76,11 +78,15 @@ class OwnData:
         if not spec.shared_data:
             return [own] if own and self.config.train else []
         sources = [shared for shared, _ in spec.shared_sources]
-        copies = [self._run_folder / folder_name(shared) for shared in sources if with_copies]
-        return [*filter(None, [own, *(origin_of(self.home, shared) for shared in sources[1:])]), *copies]
+        runs = self.home.runs_folder
+        paths = [own, *(origin_of(self.home, shared) for shared in sources[1:])]
+        paths += [known.originals.path for shared in sources if (known := Provenance.of(runs, shared))]
+        for shared in sources if with_copies else ():
+            paths += [waiting_folder(runs, shared), self._run_folder / folder_name(shared)]
+        return list(dict.fromkeys(path.absolute() if path.exists() else path for path in paths if path))
 
     def _files(self, path: Path, report: ReadReport) -> list[DataFile]:
-        is_copy = path.is_relative_to(self._run_folder)
+        is_copy = path.is_relative_to(self.home.runs_folder)
         try:
             folder = folder_of(name) if (name := HubName.of(path)) else path
             return find_files(folder, None if is_copy else self.home.data_folder, report)

@@ -15,6 +15,9 @@ from gossamer.node.home.creation import prepare_home
 from gossamer.node.home.folder import Home
 from gossamer.node.shared_data.location import folder_name
 from gossamer.node.shared_data.origins import remember_origins
+from gossamer.node.shared_data.provenance import Originals, Provenance
+from gossamer.node.shared_data.records import waiting_folder
+from gossamer.training.data.loading.location import DataLocation
 from gossamer.training.data.record_keys import key_of
 from gossamer.training.privacy.ledger import Ledger
 from gossamer.training.spec.recipe_rules import LATEST
@@ -82,6 +85,18 @@ def test_a_founders_copy_counts_but_not_that_of_a_member_who_joined(home, mine):
         check(home, SHARED, None)
     check(home, SHARED, mine, joins=True)
     check(home, SHARED, mine)
+
+
+def test_a_spec_that_is_started_without_its_data_is_refused(home, mine):
+    shutil.copytree(mine, waiting := waiting_folder(home.runs_folder, SHARED.shared_data))
+    with pytest.raises(ProtectedRecords):
+        check(home, SHARED, None)
+    shutil.rmtree(waiting)
+    Provenance(Originals.of("jsonl", DataLocation(mine)), b"", b"").store(
+        home.runs_folder, SHARED.shared_data
+    )
+    with pytest.raises(ProtectedRecords):
+        check(home, SHARED, None)
 
 
 def test_every_source_of_a_mixture_counts(home, mine):

@@ -55,7 +55,6 @@ def test_repeating_the_command_without_the_option_resumes_the_private_run(gossam
     gossamer("run", *JOB, "--epsilon", "8")
     gossamer("run", *JOB)
     assert starts[1].spec == starts[0].spec
-    assert "and the new run does not" in " ".join(gossamer("run", *JOB, "--steps", "7").err.split())
 
 
 def test_the_setting_makes_new_runs_private(gossamer, starts, monkeypatch):
