@@ -35,6 +35,7 @@ from gossamer.node.shared_data.origins import remember_origins
 from gossamer.p2p.identity.swarm_key import SwarmKey
 from gossamer.training.data.parsing.columns import NO_COLUMNS, Columns
 from gossamer.training.inner.workload import workload_of
+from gossamer.training.publish.receipt import Receipt
 from gossamer.training.spec.models import HuggingFaceSpec
 from gossamer.training.spec.run_spec import RunSpec, SpecError, load_run_spec, run_id, spec_as_toml
 from gossamer.training.spec.sections import ScheduleSpec
@@ -176,14 +177,12 @@ def _baseline_node(plan: LaunchPlan, number: int, port: int) -> NodeProcess:
     return node
 
 
-def prepare_export_path(plan: LaunchPlan) -> Path:
-    """Return the path for the merged model, and delete a directory there that an export would not replace."""
-    if not isinstance(plan.spec.model, HuggingFaceSpec):
-        return plan.folder / "merged.safetensors"
-    folder = plan.folder / "merged"
-    if folder.exists() and not (folder / "README.md").exists():
-        delete_tree(folder)
-    return folder
+def export_path(plan: LaunchPlan) -> Path:
+    """Return the path for the run's model. An export that may not be replaced stays, and this one goes next to it."""
+    suffix = "" if isinstance(plan.spec.model, HuggingFaceSpec) else ".safetensors"
+    path = plan.folder / f"merged{suffix}"
+    receipt = (Receipt.of_file if suffix else Receipt.of_folder)(path, run_id(plan.spec).hex())
+    return path if receipt.names or not path.exists() else plan.folder / f"merged-new{suffix}"
 
 
 def supervisor_home(folder: Path) -> Home:

@@ -18,8 +18,8 @@ from gossamer.cli.testnet.dashboard import SwarmDashboard
 from gossamer.cli.testnet.folder import (
     LaunchPlan,
     TestnetError,
+    export_path,
     lock_folder,
-    prepare_export_path,
     prepare_nodes,
     supervisor_home,
 )
@@ -234,10 +234,10 @@ class Supervisor:
             return report
         self._view.print_line("all nodes have finished; measuring and writing the model")
         async with self._showing("writing the model"):
-            exported = await reporter.ask("export", Export(path=str(prepare_export_path(plan))))
+            exported = await reporter.ask("export", Export(path=str(export_path(plan))))
         if reporter.status is None or reporter.status.held_out_bytes != 0:
             async with self._showing("measuring its held-out loss"):
-                evaluation = await reporter.ask("evaluate", Evaluate(which="anchor"))
+                evaluation = await reporter.ask("evaluate", Evaluate(which=exported["which"]))
             report = msgspec.structs.replace(
                 with_merged_loss(report, evaluation["loss"]),
                 held_out_bytes=evaluation["held_out_bytes"],
@@ -248,7 +248,10 @@ class Supervisor:
             report = msgspec.structs.replace(report, held_out_bytes=0)
         async with self._showing("generating a sample"):
             tries = [
-                shown_text(request.prompt, await reporter.ask("sample", request))
+                shown_text(
+                    request.prompt,
+                    await reporter.ask("sample", msgspec.structs.replace(request, which=exported["which"])),
+                )
                 for request in sample_requests(plan.spec)
             ]
         return msgspec.structs.replace(
