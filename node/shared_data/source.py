@@ -244,7 +244,9 @@ class DataSource:
         return None
 
     def _changed(self, path: Path) -> DataError:
-        data = shell.quote(str(path))
+        known = Provenance.of(self._runs_folder, self.shared)
+        columns = ",".join(self.config.columns) or (str(known.originals.columns) if known else "")
+        data = shell.join([str(path), *(["--columns", columns] if columns else [])])
         fix = [
             f"share it in a new run: gossamer run --model MODEL --data {data} --share-data --name NEW_NAME",
             f"or write a new spec: gossamer train new new.toml --data {data} --share-data",

@@ -98,7 +98,7 @@ async def test_three_members_keep_the_shares_across_a_restart(planned, tmp_path)
         node.home.config_file.write_text(
             f'lan = false\nupnp = false\nlisten = ["/ip4/127.0.0.1/tcp/{port}"]\n'
         )
-    run = ("--run=run.toml", "--base=model")
+    run = ("--run=run.toml", "--base=model", "--no-private")
     joining = (*run, f"--bootstrap=/ip4/127.0.0.1/tcp/{ports[0]}/p2p/{a.peer}")
     with a.running(*run, "--data=files.jsonl", "--wait-for=3"):
         await logged(a, "waiting for members")
