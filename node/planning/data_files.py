@@ -30,6 +30,7 @@ if TYPE_CHECKING:
     from gossamer.node.planning.length_sample import LengthSample
     from gossamer.training.data.documents import Document
     from gossamer.training.data.loading.location import DataLocation
+    from gossamer.training.data.loading.user_data import UserData
     from gossamer.training.spec.run_spec import RunSpec
 
 COUNTED_MAX = 100_000
@@ -106,9 +107,12 @@ def inspect_location(location: DataLocation, name: Path | None = None) -> DataSu
     location = replace(location, rules=CURRENT_RULES)
     source = detect_source(location)
     if is_sharded(source, location):
+        if source == "text" and location.remote is None:
+            _check_names(UserData(source, location, ReadReport()))
         return _inspect_sample(source, location, path)
     report = ReadReport()
-    documents = UserData(source, location, report).documents(report)
+    _check_names(data := UserData(source, location, report))
+    documents = data.documents(report)
     sample = tuple(islice(documents, SAMPLE_DOCUMENTS))
     lengths = LengthSample()
     for document in islice(chain(sample, documents), COUNTED_MAX + 1):
@@ -129,6 +133,19 @@ def inspect_location(location: DataLocation, name: Path | None = None) -> DataSu
         amount,
         text_bytes=lengths.bytes,
     )
+
+
+def _check_names(data: UserData) -> None:
+    """Raise DataError if conversations would be learned as plain text."""
+    from gossamer.training.data.documents import DataError
+    from gossamer.training.data.read_report import printable_name
+
+    for name, suffix in data.misnamed.items():
+        raise DataError(
+            f"{printable_name(name)} holds conversations, but its name says that it is plain text",
+            why="the model would learn its separators and all of its columns, and not how to answer",
+            fix=f"rename it to end in {suffix}",
+        )
 
 
 def _inspect_sample(source: Literal["text", "jsonl"], location: DataLocation, name: Path) -> DataSummary:

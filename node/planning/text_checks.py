@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from gossamer.node.planning.data_files import DataSummary
-from gossamer.training.data.documents import Text
+from gossamer.training.data.documents import DataError, Text
 from gossamer.training.data.files.separators import END_MARKERS
 from gossamer.training.models.definition.pretrained_config import CONFIG
 from gossamer.training.models.pretrained import TOKENIZER_CONFIG, Pretrained
@@ -22,6 +22,8 @@ EXCERPTS = 128
 """So many excerpts are tokenized in a fraction of a second."""
 LOST_SHARE_MIN = 0.001
 """Rarer characters are usually debris, such as control codes."""
+LOST_SHARE_MAX = 0.2
+"""A tokenizer that only drops capitals and line breaks loses less."""
 CHARACTERS_SHOWN = 5
 MARKED_EXCERPTS_MIN = 3
 """Fewer excerpts with an end marker may only mention it."""
@@ -67,12 +69,15 @@ def _lost_text(excerpts: list[str], decoded: list[str]) -> Iterator[PlanWarning]
     original = _characters(excerpts)
     lost = original - _characters(decoded)
     share = lost.total() / max(1, original.total())
-    if share >= LOST_SHARE_MIN:
-        shown = ", ".join(repr(character) for character, _ in lost.most_common(CHARACTERS_SHOWN))
-        yield PlanWarning(
-            f"the tokenizer loses {share:.1%} of the characters in a sample, such as {shown}",
-            "use a tokenizer for this text; a byte-level one needs initial_alphabet=ByteLevel.alphabet() and a decoder",
+    shown = ", ".join(repr(character) for character, _ in lost.most_common(CHARACTERS_SHOWN))
+    what = f"the tokenizer loses {share:.1%} of the characters in a sample, such as {shown}"
+    fix = "use a tokenizer for this text; a byte-level one needs initial_alphabet=ByteLevel.alphabet() and a decoder"
+    if share > LOST_SHARE_MAX:
+        raise DataError(
+            what, why="the model could not learn this text, although its loss would fall", fix=fix
         )
+    if share >= LOST_SHARE_MIN:
+        yield PlanWarning(what, fix)
 
 
 def _foreign_markers(excerpts: list[str], tokenizer: Any) -> Iterator[PlanWarning]:

@@ -18,6 +18,7 @@ from gossamer.training.data.loading.user_data import UserData
 from gossamer.training.data.read_report import ReadProgress, ReadReport
 from gossamer.training.data.shards.documents import SEARCHED_SHARDS_MAX, ShardedData, Shards, Source
 from gossamer.training.data.splits.held_out import (
+    PASSAGE_CHARACTERS_MIN,
     WHOLE_CHARACTERS_MAX,
     HeldKeys,
     HeldOutSize,
@@ -32,6 +33,7 @@ PREFIX, INHERITED = "held-out-", "inherited"
 SAMPLE_SHARE_MAX = 0.5
 """At most this much of a sample of large data is held out."""
 SAMPLE_TEXT_BYTES_MAX = 64 << 20
+SEARCHED_TEXTS_MAX = 1024
 EXPECTED_MATCHES_MIN = 8
 """A sample that should have had this many of the held-out records, and has none, is of other data."""
 
@@ -66,6 +68,12 @@ class HeldOutPin(msgspec.Struct, frozen=True):
     def kinds(self) -> set[type]:
         return {type(passage.document) for passage in self.passages()}
 
+    def cut_texts(self) -> tuple[str, ...]:
+        """Return the passages that may have been cut from long texts, and are worth searching for."""
+        documents = (passage.document for passage in self.passages())
+        texts = (each.text for each in documents if isinstance(each, Text))
+        return tuple(text for text in texts if 2 * len(text) >= PASSAGE_CHARACTERS_MIN)[:SEARCHED_TEXTS_MAX]
+
     def held_keys(self) -> HeldKeys:
         return HeldKeys(self.whole_max, tuple(passage.key for passage in self.passages()))
 
@@ -78,11 +86,9 @@ def with_pinned_held_out(source: Source, location: DataLocation) -> DataLocation
     content, pin = content_of(data.files), _stored(location) or _inherited(location)
     if pin and pin.content == content:
         return location
-    if pin:
-        pinned = replace(location, held_keys=pin.held_keys())
-        if UserData(source, pinned, ReadReport()).split(ReadReport()).held_out.any():
-            _store(location, pin)
-            return pinned
+    if pin and (pinned := _holding_out(pin, source, location)):
+        _store(location, pin)
+        return pinned
     split = data.split(ReadReport())
     numbered = split.passages(data.documents(ReadReport()))
     held = [each for number, each in numbered if split.held_out[number] and number < split.validation_start]
@@ -90,6 +96,21 @@ def with_pinned_held_out(source: Source, location: DataLocation) -> DataLocation
     unseen = frozenset(split.unseen.tolist() if location.has_unified_reader else ())
     _store(location, structs.replace(pin, overlap=split.overlap, unseen=unseen))
     return location
+
+
+def _holding_out(pin: HeldOutPin, source: Source, location: DataLocation) -> DataLocation | None:
+    """Return the location that holds out what is left of ``pin``, or None if the data has none of it."""
+
+    def found_at(pinned: DataLocation) -> int:
+        return int(UserData(source, pinned, ReadReport()).split(ReadReport()).held_out.sum())
+
+    pinned = replace(location, held_keys=pin.held_keys())
+    found, texts = found_at(pinned), pin.cut_texts()
+    if texts and found < len(pin.passages()):
+        realigned = replace(pinned, held_texts=texts)
+        if found_at(realigned) > found:
+            return realigned
+    return pinned if found else None
 
 
 def held_out_of(data: ShardedData) -> HeldOutPin:

@@ -121,7 +121,9 @@ def test_unreadable_variant_names_the_cause(tmp_path, name, content, cause, fix)
 
 
 @pytest.mark.parametrize(("text", "suffix"), [(sheet(delimiter="\t"), ".csv"), (alpaca(), ".jsonl")])
-def test_records_saved_as_a_text_file_are_pointed_out(tmp_path, expected_tokens, text, suffix):
+def test_records_saved_as_a_text_file_are_refused(tmp_path, expected_tokens, text, suffix):
     (file := tmp_path / "a.txt").write_text(text, "utf-16")
-    assert inspect_data(file).description.endswith(f"rename to {suffix}): a.txt")
+    with pytest.raises(DataError, match=r"a\.txt holds conversations") as caught:
+        inspect_data(file)
+    assert suffix in caught.value.fix
     assert tokens_of(file.rename(file.with_suffix(suffix))) == expected_tokens

@@ -39,6 +39,8 @@ class DataLocation:
     notes: Path | None = None
     """The folder in which a run notes what it has read and held out, if its data may change."""
     held_keys: HeldKeys | None = None
+    held_texts: tuple[str, ...] = ()
+    """The held-out passages of long texts, if an edit has moved the places where those would be cut."""
     mixed: tuple[MixedSource, ...] = ()
     """The further sources of a mixture."""
     privacy: PrivacyAccount | None = None

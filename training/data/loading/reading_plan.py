@@ -54,6 +54,8 @@ class ReadingPlan(NamedTuple):
     skips_markup: bool
     left_out: dict[DataFile, SkipReason]
     """The files that come with a corpus, but are not part of it."""
+    misnamed: dict[str, str]
+    """The text files that hold conversations, by name, with the suffix that they lack."""
 
 
 def plan_reading(
@@ -97,6 +99,7 @@ def plan_reading(
     ]
     skips_markup = rules.skips_markup and root.is_dir()  # A file that the user names is meant.
     skipped = set(markup if skips_markup else ())
+    misnamed = {}
     notes = [("held out", file.name) for file in splits.validation]
     notes += [(LEARNED_ANYWAY[reason], file.name) for file, reason in unwanted.items()]
     if source == "jsonl":
@@ -112,6 +115,7 @@ def plan_reading(
         ]
         for file in texts if len(texts) <= MISNAMED_CANDIDATES_MAX else ():
             if suffix := records([]).misnamed_format(file):
+                misnamed[file.name] = suffix
                 notes.append(
                     (f"records learned as plain text (to avoid that, rename to {suffix})", file.name)
                 )
@@ -120,7 +124,14 @@ def plan_reading(
         if columns and not (found and rules.finds_records_in_text):
             notes.append(("the column mapping is not used, because the data is read as plain text", ""))
     return ReadingPlan(
-        splits, readers(splits.train), readers(splits.validation), notes, markup, skips_markup, left_out
+        splits,
+        readers(splits.train),
+        readers(splits.validation),
+        notes,
+        markup,
+        skips_markup,
+        left_out,
+        misnamed,
     )
 
 

@@ -21,7 +21,7 @@ from gossamer.training.data.read_report import (
     log,
 )
 from gossamer.training.data.reading_rules import FIRST_RULES
-from gossamer.training.data.splits.held_out import A_TENTH, Split
+from gossamer.training.data.splits.held_out import A_TENTH, Split, cut_around
 
 
 class UserData:
@@ -45,6 +45,11 @@ class UserData:
     @property
     def has_records(self) -> bool:
         return any(map(reads_records, self._plan.train))
+
+    @property
+    def misnamed(self) -> dict[str, str]:
+        """The text files that hold conversations, each with the suffix under which it would be read as such."""
+        return self._plan.misnamed
 
     @property
     def options(self) -> tuple[object, ...]:
@@ -116,8 +121,10 @@ class UserData:
 
     def _train(self, report: ReadReport) -> Iterator[Document]:
         self.report_plan(report)
+        keys, texts = self.location.held_keys, self.location.held_texts
         for number, reader in enumerate(self._plan.train):
-            yield from reader.documents(report, required=number == 0)
+            documents = reader.documents(report, required=number == 0)
+            yield from cut_around(documents, texts, keys.whole_max) if keys and texts else documents
 
     def _validation(self, report: ReadReport) -> Iterator[Document]:
         for reader in self._plan.validation:

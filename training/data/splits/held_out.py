@@ -10,9 +10,9 @@ overlapping ones, where that is possible; the overlap that remains is measured.
 from __future__ import annotations
 
 from array import array
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
-from itertools import chain
+from itertools import chain, pairwise
 from typing import NamedTuple
 
 import numpy as np
@@ -244,6 +244,26 @@ def passages_of(documents: Iterable[Document], whole_max: int) -> Iterator[Passa
         for part in _cut(document, whole_max):
             text = document_bytes(part)
             yield Passage(part, source, int.from_bytes(blake3(text).digest(length=8), "big"), text)
+
+
+def cut_around(documents: Iterable[Document], passages: Sequence[str], whole_max: int) -> Iterator[Document]:
+    """Cut long texts at both ends of ``passages``, so that these keep their keys wherever they have moved."""
+    for document in documents:
+        if not isinstance(document, Text) or len(document.text) <= whole_max:
+            yield document
+            continue
+        text, cuts = document.text, [0]
+        for start, end in sorted(span for passage in passages for span in _spans(passage, text)):
+            if start >= cuts[-1]:
+                cuts += [start, end]
+        for start, end in pairwise(dict.fromkeys([*cuts, len(text)])):
+            yield Text(text[start:end], ends=document.ends and end == len(text))
+
+
+def _spans(passage: str, text: str) -> Iterator[tuple[int, int]]:
+    end = 0
+    while (start := text.find(passage, end)) >= 0:
+        yield start, (end := start + len(passage))
 
 
 def _cut(document: Document, whole_max: int) -> Iterator[Document]:

@@ -93,12 +93,17 @@ def test_the_plan_warns_only_of_real_mismatches(gossamer):
         assert fact in warnings
 
 
-def test_the_plan_says_how_much_text_the_tokenizer_loses(ok):
+def test_a_tokenizer_that_loses_text_is_reported_or_refused(gossamer, ok):
     bpe = tokenizers.Tokenizer.from_file("model/tokenizer.json")
     bpe.train(["notes.txt"], tokenizers.trainers.BpeTrainer(vocab_size=50, show_progress=False))
     bpe.save("model/tokenizer.json")
     Path("notes.txt").write_text("".join(f"กขคง{number}\n" for number in range(100, 900)), encoding="utf-8")
-    assert "the tokenizer loses 50.0%" in ok("train", "new", "run.toml", *NEW)
+    refused = gossamer("train", "new", "run.toml", *NEW)
+    assert (refused.code, "the tokenizer loses 50.0%" in refused.err) == (3, True)
+    Path("notes.txt").write_text(
+        "".join(f"ก{number}0\n" * 2 + "1" * 7 + "\n" for number in range(100, 900)), "utf-8"
+    )
+    assert "the tokenizer loses 10.0%" in ok("train", "new", "run.toml", *NEW)
 
 
 @pytest.mark.parametrize(("key", "value"), [("vocab_size", 100), ("num_key_value_heads", 3)])
