@@ -50,12 +50,14 @@ from gossamer.node.status import (
     MergeReport,
     NodeStatus,
     PauseStatus,
+    Phase,
 )
 from gossamer.p2p.identity.keys import is_peer_id
 from gossamer.p2p.transport import PeerId
 from gossamer.training.inner.document_losses import DocumentLosses
 from gossamer.training.spec.earlier import EarlierSpec
 
+AGREEMENT_S_MAX = 60.0
 MERGE_NOW_TIMEOUT_S = 120.0
 
 
@@ -173,6 +175,9 @@ class NodeHandlers(ContactHandlers):
         return await self._mode.preview_merge(request.bytes_max)
 
     async def export(self, request: Export) -> dict[str, Any]:
+        if request.which is None and self._node.phase == Phase.FINISHED and not self._node.spec.one_byte:
+            with trio.move_on_after(AGREEMENT_S_MAX):  # The members may still be comparing their best merges.
+                await self._mode.wait_finished()
         if request.branch is None:
             which, weights = await choose_merge(request.which, chosen_best_of(self._mode), self._mode.weights)
             request, provenance = replace(request, which=which), self._mode.provenance(which)

@@ -132,11 +132,12 @@ def test_an_export_that_would_not_fit_on_the_disk_leaves_the_earlier_one(
     save_model(tmp_path / "base")
     task, weights = tuned(tmp_path / "base", LORA)
     card = ModelCard(run="full-disk", run_id="ab12", data="text", tokens=1)
-    monkeypatch.setattr("shutil.disk_usage", lambda _: SimpleNamespace(free=20_000))
     folder = write_model(tmp_path / "tuned", task, weights, merged=False, card=card).folder
+    monkeypatch.setattr("shutil.disk_usage", lambda _: SimpleNamespace(free=20_000))
     before = sorted(folder.iterdir())
-    with pytest.raises(DiskFull, match="not enough disk space"):
-        write_model(folder, task, weights, merged=True, card=card)
+    for merged in (True, False):
+        with pytest.raises(DiskFull, match="not enough disk space"):
+            write_model(folder, task, weights, merged=merged, card=card)
     assert sorted(folder.iterdir()) == before
 
 
