@@ -41,88 +41,31 @@ import contextlib
 import hashlib
 import io
 import json
-import re
-import shutil
-import socket
-import time
 from functools import partial
 from pathlib import Path
 
 import pytest
 import torch
-from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
-from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
 from safetensors.torch import load_file
 from torch import nn
 
 from gossamer import Swarm, WhitenedLoRA
-from gossamer.node.daemon.context import wall_time_s
-from gossamer.node.home.folder import Home
 from gossamer.node.model import chat_models
 from gossamer.node.runs.trained_precision import remember_precision, trained_precision
-from gossamer.training.data.files.notes import read_note, write_note
 from tests.compatibility.answers import missing_keys, shape
-from tests.process.single_node import running
-from tests.process.swarm import WAIT_S_MAX
+from tests.compatibility.stored_homes import (
+    ANY_PORT,
+    LOG,
+    digest_of,
+    has_company,
+    head,
+    node,
+    off_hours,
+    status_when,
+)
+from tests.compatibility.stored_homes import unpack as unpack
 
 pytestmark = [pytest.mark.system, pytest.mark.usefixtures("preloaded")]
-
-HOMES = Path(__file__).with_name("homes")
-LOG = Path("log")
-DEADLINE_S = 30 * 86_400
-"""Stored deadlines have passed, so they are moved this far into the future."""
-ANY_PORT = ("--listen", "/ip4/127.0.0.1/tcp/0")
-
-
-@pytest.fixture
-def unpack(tmp_path, monkeypatch):
-    """A function that makes a stored home the ``home`` in the current directory, with its data beside it.
-
-    Any ``others`` are made ready too, and keep their names.
-    """
-
-    def run(release, name, *others):
-        shutil.unpack_archive(HOMES / f"{release}.zip", tmp_path)
-        restore((tmp_path / name).rename(tmp_path / "home"))
-        for other in others:
-            restore(tmp_path / other)
-
-    def restore(home):
-        key = Ed25519PrivateKey.from_private_bytes(bytes.fromhex((home / "identity.seed").read_text()))
-        (home / "identity.key").write_bytes(
-            key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption())
-        )
-        with (home / "config.toml").open("a") as settings:
-            settings.write('listen = ["/ip4/127.0.0.1/tcp/0"]\nlan = false\nupnp = false\ndevice = "cpu"\n')
-        for pattern in ("runs/*/options.json", "runs/*/base-path", "specs/*.json", "**/origin"):
-            for file in home.glob(pattern):
-                file.write_text(file.read_text().replace("/stored/", f"{tmp_path.as_posix()}/"))
-        for note in home.glob("specs/*.origin"):
-            write_note(note, read_note(note, bytes).replace(b"/stored", bytes(tmp_path)))
-        for request in home.glob("runs/*/finish.json"):
-            request.write_text(json.dumps({"at_s": wall_time_s() + DEADLINE_S}))
-        for peers in home.glob("runs/*/peers.json"):
-            peers.write_text(re.sub(r"/tcp/\d+", f"/tcp/{absent_peer.getsockname()[1]}", peers.read_text()))
-        for path in (home, *home.rglob("*")):
-            path.chmod(0o700 if path.is_dir() else 0o600)
-
-    monkeypatch.chdir(tmp_path)
-    with socket.socket() as absent_peer:
-        absent_peer.bind(("127.0.0.1", 0))
-        yield run
-
-
-def status_when(ask, process, condition, home="home"):
-    end_s = time.perf_counter() + WAIT_S_MAX
-    while not (Home.at(Path(home)).control_socket.exists() and condition(status := ask("status", home=home))):
-        assert process.poll() is None, LOG.read_text()[-1000:]
-        assert time.perf_counter() < end_s, LOG.read_text()[-1000:]
-        time.sleep(0.3)
-    return status
-
-
-def node(*options, home="home"):
-    return running(["-m", "gossamer", "run", "--home", home, "--threads", "1", *options], LOG)
 
 
 def stored_status(name):
@@ -489,22 +432,8 @@ def start(ask, unpack):
         yield run
 
 
-def off_hours():
-    """Return options that keep a node from training until it is resumed."""
-    hour = time.localtime().tm_hour
-    return "--hours", f"{(hour + 11) % 24:02}:00-{(hour + 13) % 24:02}:00"
-
-
-def head(status):
-    return status["last_merge"] and status["last_merge"]["weights_hash"]
-
-
 def is_paused_with_a_merge(status):
     return status["phase"] == "paused" and head(status)
-
-
-def has_company(status):
-    return any(peer["state"] == "alive" and peer["connected"] for peer in status["peers"])
 
 
 def has_result(status):
@@ -514,12 +443,6 @@ def has_result(status):
 def exported_tensors(ask, name, *options):
     ask("export", "--out", f"{name}.safetensors", *options)
     return load_file(f"{name}.safetensors")
-
-
-def digest_of(tensors):
-    """Hash the names and the values of an export, whatever its metadata."""
-    parts = [name.encode() + tensors[name].numpy().tobytes() for name in sorted(tensors)]
-    return hashlib.sha256(b"".join(parts)).hexdigest()[:16]
 
 
 @pytest.mark.parametrize(("name", "step", "distance"), [("shards-a", 372, 4.07), ("shards-b", 400, 4.25)])

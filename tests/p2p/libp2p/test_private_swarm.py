@@ -12,24 +12,19 @@ import trio
 from gossamer.common.background import open_service_nursery
 from gossamer.common.errors import PeerUnreachable
 from gossamer.common.limits import Limits
-from gossamer.p2p.flow import FlowStream
 from gossamer.p2p.identity.keys import Identity, public_key_of
 from gossamer.p2p.identity.swarm_key import SwarmKey
 from gossamer.p2p.libp2p.security.noise_handshake import CHALLENGE_BYTES, FIRST_MESSAGE_BYTES
 from gossamer.p2p.libp2p.transport import open_libp2p
-from gossamer.p2p.transport import PeerId, PeerInfo, ProtocolName, Transport
+from gossamer.p2p.transport import PeerInfo
 from tests.p2p.garbage import RAW
+from tests.p2p.libp2p.eavesdropping import ECHO, echo, port_of, proxy_to
 
 LOOPBACK = ["/ip4/127.0.0.1/tcp/0"]
 LIMITS = Limits(dial_timeout_s=0.5)
 KEY = SwarmKey(b"k" * 32)
-ECHO = ProtocolName("/test/echo/1")
 SLACK_S = 0.2
 """How late a deadline may fire on a busy machine."""
-
-
-def port_of(transport: Transport) -> int:
-    return int(transport.local.addresses[0].rpartition("/")[2])
 
 
 async def read_all(stream: trio.SocketStream) -> bytes:
@@ -38,42 +33,6 @@ async def read_all(stream: trio.SocketStream) -> bytes:
         async for data in stream:
             captured += data
     return captured
-
-
-async def echo(_: PeerId, stream: FlowStream) -> None:
-    while data := await stream.receive_some():
-        await stream.send_all(data)
-
-
-class RecordingProxy:
-    """Forwards connections to another loopback port and records what each side sends."""
-
-    def __init__(self, port: int) -> None:
-        self._port = port
-        self.captured: dict[str, bytes] = {"dialler": b"", "listener": b""}
-
-    async def carry(self, inbound: trio.SocketStream) -> None:
-        outbound = await trio.open_tcp_stream("127.0.0.1", self._port)
-        async with outbound, trio.open_nursery() as nursery:
-            nursery.start_soon(self._pump, "dialler", inbound, outbound)
-            nursery.start_soon(self._pump, "listener", outbound, inbound)
-
-    async def _pump(self, side: str, source: trio.SocketStream, target: trio.SocketStream) -> None:
-        with contextlib.suppress(trio.BrokenResourceError, trio.ClosedResourceError):
-            async for data in source:
-                self.captured[side] += data
-                await target.send_all(data)
-            await target.send_eof()
-
-
-@contextlib.asynccontextmanager
-async def proxy_to(host: Transport):  # type: ignore[no-untyped-def]
-    proxy = RecordingProxy(port_of(host))
-    async with open_service_nursery() as nursery:
-        listeners = await trio.open_tcp_listeners(0, host="127.0.0.1")
-        nursery.start_soon(trio.serve_listeners, proxy.carry, listeners)
-        port = listeners[0].socket.getsockname()[1]
-        yield proxy, PeerInfo(host.local.peer, (f"/ip4/127.0.0.1/tcp/{port}",))
 
 
 async def test_eavesdropper_sees_no_ids_or_protocol_names() -> None:
