@@ -139,7 +139,7 @@ def _prepared_plan(root: Path, files: list[DataFile]) -> ReadingPlan:
     train = [file for file in files if file.name.startswith("train")]
     splits = NamedSplits(train, [file for file in files if file not in train], [])
     return ReadingPlan(
-        splits, [PreparedFiles(root, train)], [PreparedFiles(root, splits.validation)], [], [], False, {}
+        splits, [PreparedFiles(root, train)], [PreparedFiles(root, splits.validation)], [], [], False, {}, {}
     )
 
 
