@@ -103,11 +103,12 @@ def plan_continued_run(
     keeps_data = past.spec.shared_data is not None and request.data is None
     has_same_data = keeps_data or _is_own_data_of(home, past, request.data)
     earlier = _with_reader(with_rate_in_force(past), has_same_data=has_same_data)
+    to_share = DataToShare.of(request.data) if request.share_data and not keeps_data else None
     if keeps_data:
         spec, location = defaults.for_new_run(earlier), _shared_data(home, past)
     else:
-        spec, location = _with_new_data(earlier, request, config)
-    spec = _with_split_of(past.spec, spec, location)
+        spec, location = _with_new_data(earlier, to_share, request, config)
+    spec = _with_split_of(past.spec, spec, location, will_share=to_share is not None)
     model, context = find_local_model(past.spec, home.run_folder(past.id) / FOLDER), None
     warnings = []
     if model is not None:
@@ -119,6 +120,9 @@ def plan_continued_run(
         context.check()
         spec = with_context(spec, context.context)
         warnings = text_warnings(spec, model.pretrained, summary)
+    if to_share:  # Which records are shared depends on the context.
+        pretrained = model.pretrained if model else None
+        spec = to_share.pinned_in(spec, location, inspect_location(location), pretrained, request.runs_folder)
     length = plan_length(request.usage.apply(spec), request.length, location, model, config, doing=doing)
     has_epochs_max = request.length.epochs is not None or (keeps_data and not request.length.is_given)
     if not has_epochs_max:
@@ -197,9 +201,13 @@ def _with_reader(spec: RunSpec, *, has_same_data: bool) -> RunSpec:
     return replace(spec, data=replace(spec.data, split_recipe=recipe if has_same_data else UNSET))
 
 
-def _with_split_of(earlier: RunSpec, spec: RunSpec, location: DataLocation) -> RunSpec:
+def _with_split_of(
+    earlier: RunSpec, spec: RunSpec, location: DataLocation, *, will_share: bool = False
+) -> RunSpec:
     """Where members have no notes of their held-out records, only the same rule selects them again."""
-    has_notes = may_shard(earlier) and not (earlier.shared_data or spec.shared_data or location.remote)
+    has_notes = may_shard(earlier) and not (
+        earlier.shared_data or spec.shared_data or will_share or location.remote
+    )
     has_same_rule = earlier.rules.has_unified_reader == spec.rules.has_unified_reader
     if has_notes or has_same_rule or not isinstance(spec.data, TextDataSpec | JsonlDataSpec):
         return spec
@@ -256,20 +264,18 @@ def _shared_data(home: Home, past: PastRun) -> DataLocation:
     return location
 
 
-def _with_new_data(earlier: RunSpec, request: RunRequest, config: NodeConfig) -> tuple[RunSpec, DataLocation]:
+def _with_new_data(
+    earlier: RunSpec, to_share: DataToShare | None, request: RunRequest, config: NodeConfig
+) -> tuple[RunSpec, DataLocation]:
     """Return the spec of a new run that suits the data, and where that is. Only --data is ever shared."""
     spec = defaults.for_new_run(with_shared_data(earlier, None))
-    to_share = DataToShare.of(request.data) if request.share_data else None
     if to_share:
         spec = defaults.for_shared_data(spec)
     path = to_share.path if to_share else request.data
     if path is not None:
         resolve_data_path(spec, path, {})
     location = locate_data(path or config.data_path, config, may_shard=may_shard(spec))
-    spec = _with_source_of(location, spec)
-    if to_share:
-        spec = to_share.pinned_in(spec, location, inspect_location(location))
-    return spec, location
+    return _with_source_of(location, spec), location
 
 
 def _with_source_of(location: DataLocation, spec: RunSpec) -> RunSpec:

@@ -129,3 +129,8 @@ def test_a_mixture_leaves_no_marker_in_an_export_or_a_continued_run(gossamer, ho
     assert "[earlier]" in Path("more.toml").read_text()
     assert "from the founder" in Path("tuned/README.md").read_text()
     assert data.marker.encode() not in everything_in("friend", "tuned", "more.toml")
+    more = f"--data={data.write('parquet', Path())}"
+    done = gossamer("train", "continue", "new.toml", more, "--share-data", "--home=friend")
+    assert load_run_spec(Path("new.toml")).shared_data.fitted_to == 128, done.err
+    (waiting,) = Path("friend/runs/.shared").glob("*/")
+    assert data.marker.encode() not in everything_in(waiting, "new.toml")
