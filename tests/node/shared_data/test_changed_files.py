@@ -17,7 +17,7 @@ from gossamer.node.shared_data.listing import ListedFile, Listing, listing_ref
 from gossamer.training.data.documents import DataError
 from gossamer.training.spec.run_spec import run_id
 from tests.node.downloads.members import ONE, network, serving
-from tests.node.shared_data.test_source import Member, sharing, write
+from tests.node.shared_data.members import Member, sharing, write
 
 pytestmark = pytest.mark.usefixtures("inline")
 

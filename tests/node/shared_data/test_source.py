@@ -15,26 +15,18 @@ import pytest
 from msgspec import structs
 
 from gossamer.common.errors import DiskFull
-from gossamer.gossip.blobs.store import BlobStore
 from gossamer.node.downloads import files as model_files
 from gossamer.node.downloads.hub_data import HubDataError
-from gossamer.node.home.config import NodeConfig
-from gossamer.node.home.config_file import LoadedConfig
-from gossamer.node.home.disk import LocalDisk
-from gossamer.node.planning.data_files import data_spec, inspect_location
-from gossamer.node.planning.shared_data import DataToShare, with_shared_data
+from gossamer.node.planning.shared_data import with_shared_data
 from gossamer.node.shared_data import records as shared_records
-from gossamer.node.shared_data.location import is_downloaded, shared_location
-from gossamer.node.shared_data.source import DataSource
+from gossamer.node.shared_data.location import is_downloaded
 from gossamer.training.data.documents import DataError
-from gossamer.training.data.loading.location import DataLocation
-from gossamer.training.data.parsing.columns import NO_COLUMNS, Columns
+from gossamer.training.data.parsing.columns import Columns
 from gossamer.training.inner.tasks import load_data
-from gossamer.training.spec.recipe_rules import LATEST
-from gossamer.training.spec.run_spec import spec_from_fields
 from gossamer.training.tokens import run_rules
 from tests.node.downloads.dataset_hub import COMMIT, REPOSITORIES, open_dataset_hub, records
 from tests.node.downloads.members import ONE, OTHER, network, serving
+from tests.node.shared_data.members import Member, sharing, write
 
 SEGMENT = 400
 SECRET = "hunter2"
@@ -43,49 +35,6 @@ SECRET = "hunter2"
 @pytest.fixture(autouse=True)
 def _small_segments(monkeypatch):
     monkeypatch.setattr(model_files, "SEGMENT_BYTES", SEGMENT)
-
-
-def write(folder, files):
-    for name, content in files.items():
-        (folder / name).parent.mkdir(parents=True, exist_ok=True)
-        (folder / name).write_bytes(content if isinstance(content, bytes) else content.encode())
-    return folder
-
-
-def sharing(data, columns=NO_COLUMNS):
-    to_share = DataToShare.of(data)
-    location = DataLocation(to_share.path, columns=columns)
-    summary = inspect_location(location)
-    source = data_spec(summary).__struct_config__.tag
-    spec = spec_from_fields({"name": "a", "recipe": LATEST, "data": {"source": source}}, origin="")
-    return to_share.pinned_in(spec, location, summary)
-
-
-class Member:
-    def __init__(self, home, spec, run="run"):
-        self.spec, self.run_folder = spec, home / "runs" / run
-        self.store = BlobStore(LocalDisk(self.run_folder), quota_bytes=1 << 20)
-
-    async def obtain(self, providers, path=None, columns=(), configured=None):
-        await self.store.load()
-        source = DataSource(
-            spec=self.spec,
-            shared=self.spec.shared_data,
-            path=path,
-            run_folder=self.run_folder,
-            store=self.store,
-            providers=providers,
-            config=NodeConfig(data_path=path, columns=columns),
-            configured=configured and LoadedConfig(configured, {}),
-        )
-        await source.download(await source.listing())
-        return self
-
-    def files(self):
-        return {file.name: file.read_bytes() for file in (self.run_folder / "data").iterdir()}
-
-    def corpus(self):
-        return contents(load_data(self.spec, shared_location(self.run_folder, self.spec)))
 
 
 def contents(corpus):

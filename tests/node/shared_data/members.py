@@ -1,0 +1,60 @@
+"""Runs that share data, and members that obtain it."""
+
+from __future__ import annotations
+
+from gossamer.gossip.blobs.store import BlobStore
+from gossamer.node.home.config import NodeConfig
+from gossamer.node.home.config_file import LoadedConfig
+from gossamer.node.home.disk import LocalDisk
+from gossamer.node.planning.data_files import data_spec, inspect_location
+from gossamer.node.planning.shared_data import DataToShare
+from gossamer.node.shared_data.location import shared_location
+from gossamer.node.shared_data.source import DataSource
+from gossamer.training.data.loading.location import DataLocation
+from gossamer.training.data.parsing.columns import NO_COLUMNS
+from gossamer.training.inner.tasks import load_data
+from gossamer.training.spec.recipe_rules import LATEST
+from gossamer.training.spec.run_spec import spec_from_fields
+
+
+def write(folder, files):
+    for name, content in files.items():
+        (folder / name).parent.mkdir(parents=True, exist_ok=True)
+        (folder / name).write_bytes(content if isinstance(content, bytes) else content.encode())
+    return folder
+
+
+def sharing(data, columns=NO_COLUMNS):
+    to_share = DataToShare.of(data)
+    location = DataLocation(to_share.path, columns=columns)
+    summary = inspect_location(location)
+    source = data_spec(summary).__struct_config__.tag
+    spec = spec_from_fields({"name": "a", "recipe": LATEST, "data": {"source": source}}, origin="")
+    return to_share.pinned_in(spec, location, summary)
+
+
+class Member:
+    def __init__(self, home, spec, run="run"):
+        self.spec, self.run_folder = spec, home / "runs" / run
+        self.store = BlobStore(LocalDisk(self.run_folder), quota_bytes=1 << 20)
+
+    async def obtain(self, providers, path=None, columns=(), configured=None):
+        await self.store.load()
+        source = DataSource(
+            spec=self.spec,
+            shared=self.spec.shared_data,
+            path=path,
+            run_folder=self.run_folder,
+            store=self.store,
+            providers=providers,
+            config=NodeConfig(data_path=path, columns=columns),
+            configured=configured and LoadedConfig(configured, {}),
+        )
+        await source.download(await source.listing())
+        return self
+
+    def files(self):
+        return {file.name: file.read_bytes() for file in (self.run_folder / "data").iterdir()}
+
+    def corpus(self):
+        return contents(load_data(self.spec, shared_location(self.run_folder, self.spec)))
