@@ -58,3 +58,7 @@ class Member:
 
     def corpus(self):
         return contents(load_data(self.spec, shared_location(self.run_folder, self.spec)))
+
+
+def contents(corpus):
+    return corpus.train.tobytes(), corpus.held_out.tobytes()

@@ -26,7 +26,7 @@ from gossamer.training.inner.tasks import load_data
 from gossamer.training.tokens import run_rules
 from tests.node.downloads.dataset_hub import COMMIT, REPOSITORIES, open_dataset_hub, records
 from tests.node.downloads.members import ONE, OTHER, network, serving
-from tests.node.shared_data.members import Member, sharing, write
+from tests.node.shared_data.members import Member, contents, sharing, write
 
 SEGMENT = 400
 SECRET = "hunter2"
@@ -35,10 +35,6 @@ SECRET = "hunter2"
 @pytest.fixture(autouse=True)
 def _small_segments(monkeypatch):
     monkeypatch.setattr(model_files, "SEGMENT_BYTES", SEGMENT)
-
-
-def contents(corpus):
-    return corpus.train.tobytes(), corpus.held_out.tobytes()
 
 
 def prose(word):
