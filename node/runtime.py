@@ -12,7 +12,7 @@ from gossamer.gossip.disk import Disk
 from gossamer.node.compute import Compute
 from gossamer.node.costs import Costs
 from gossamer.node.home.config import SMALL_DATA_EPOCHS, UPLINK_SHARE, MeasuredLoss
-from gossamer.node.progress.hours import Hours, LocalTime
+from gossamer.node.home.hours import Hours, LocalTime
 from gossamer.p2p.identity.keys import Signer
 from gossamer.p2p.identity.swarm_key import SwarmKey
 from gossamer.p2p.transport import PeerId, Transport

@@ -54,8 +54,8 @@ def invite(
     from gossamer.gossip.address_ranges import widest_scope
     from gossamer.node.daemon.control.invites import NetworkFacts
     from gossamer.node.daemon.control.socket import MakeInvite
+    from gossamer.node.data_text import shared_text
     from gossamer.node.runs.past_runs import past_run
-    from gossamer.node.shared_data.data_text import shared_text
     from gossamer.p2p.identity.invite import utc_text
 
     check_is_current(common.home, run)

@@ -105,7 +105,7 @@ def _preview(
     run: bytes, spec: RunSpec, visit: Visit, about: str, footprint: Footprint | None = None
 ) -> SwarmPreview:
     from gossamer.gossip.discovery.messages import FINISHED, TRAINING, WAITING
-    from gossamer.node.shared_data.data_text import data_text
+    from gossamer.node.data_text import data_text
     from gossamer.training.spec.defaults import is_for_strangers
 
     shared = spec.shared_data

@@ -13,7 +13,7 @@ from gossamer.cli.common import CommandContext
 from gossamer.common.errors import GossamerError
 from gossamer.node.daemon.control.socket import MakeInvite
 from gossamer.node.daemon.monitoring.terminal import TERMINAL
-from gossamer.node.shared_data.data_text import shared_text
+from gossamer.node.data_text import shared_text
 from gossamer.training.spec.run_spec import RunSpec
 from gossamer.training.spec.sections import StdlibDataSpec
 

@@ -10,6 +10,7 @@ import msgspec
 from gossamer.cli.views.status import parameters_text
 from gossamer.common.formatting import format_bytes, pluralize, rough_duration
 from gossamer.common.system import shell
+from gossamer.node.data_text import forgetting_remedy, share_text, shared_text
 from gossamer.node.estimates.traffic import Traffic
 from gossamer.node.planning.context import ContextPlan
 from gossamer.node.planning.epoch import Epoch
@@ -18,7 +19,6 @@ from gossamer.node.planning.plan import ModelFacts, RunPlan, TeachingFacts
 from gossamer.node.planning.request import RunRequest
 from gossamer.node.planning.step_size import Sizing
 from gossamer.node.planning.step_time import StepTime
-from gossamer.node.shared_data.data_text import forgetting_remedy, share_text, shared_text
 from gossamer.training.data.parsing.columns import Columns
 from gossamer.training.one_byte.subspace import BASIS_CODEC
 from gossamer.training.privacy.spent import epsilon_text

@@ -29,10 +29,10 @@ from gossamer.node.costs import Costs
 from gossamer.node.factory import build_node
 from gossamer.node.home.config import MeasuredLoss
 from gossamer.node.home.deferred_deletes import DeferredDeletes
+from gossamer.node.home.hours import Hours
 from gossamer.node.mode import Mode
 from gossamer.node.node import Node, open_blobs
 from gossamer.node.one_byte.gradients import TrainerGradients
-from gossamer.node.progress.hours import Hours
 from gossamer.node.progress.pause import starts_paused
 from gossamer.node.runtime import NodeOptions, Runtime
 from gossamer.node.state.persistent_state import NodeState, begin_incarnation

@@ -40,12 +40,12 @@ from gossamer.node.daemon.network.port_control import NatPmpRouter, PcpRouter
 from gossamer.node.daemon.network.port_mapping import PortMapping, UpnpRouter, worth_mapping
 from gossamer.node.daemon.node_start import NodeStart
 from gossamer.node.daemon.startup import Startup
+from gossamer.node.data_text import data_text, shared_text
 from gossamer.node.home.config import NodeConfig
 from gossamer.node.home.disk import LocalDisk
 from gossamer.node.home.folder import SPEC_FILE, Home
 from gossamer.node.peers.joining import SpecFetcher
 from gossamer.node.runs.past_runs import past_run
-from gossamer.node.shared_data.data_text import data_text, shared_text
 from gossamer.node.version import VERSION
 from gossamer.p2p.identity.keys import Identity
 from gossamer.p2p.identity.swarm_key import SwarmKey

@@ -44,11 +44,11 @@ from gossamer.node.factory import build_node
 from gossamer.node.heap import keep_freed_memory, trim_heap
 from gossamer.node.history.run_history import read_history
 from gossamer.node.home.config import LIVE_SETTINGS, NodeConfig
+from gossamer.node.home.hours import Hours
 from gossamer.node.home.startup_marker import remove_startup_marker
 from gossamer.node.mode import Mode
 from gossamer.node.node import Node, open_blobs
 from gossamer.node.peers.contact import parse_bootstrap
-from gossamer.node.progress.hours import Hours
 from gossamer.node.progress.pause import check_standby, check_trains, starts_paused
 from gossamer.node.result.examples import read_examples
 from gossamer.node.result.storage import read_measurements

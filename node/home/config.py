@@ -20,7 +20,7 @@ from msgspec import Meta
 from gossamer.common.errors import GossamerError
 from gossamer.common.formatting import format_bytes
 from gossamer.gossip.presence.names import check_display_name
-from gossamer.node.progress.hours import ALWAYS, Hours
+from gossamer.node.home.hours import ALWAYS, Hours
 from gossamer.training.data.parsing.columns import COLUMNS_HELP, Columns
 from gossamer.training.spec.privacy import EPSILON_MAX, EPSILON_MIN
 

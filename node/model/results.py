@@ -16,6 +16,7 @@ from gossamer.common.coverage import WHOLE_RUN
 from gossamer.common.errors import GossamerError
 from gossamer.common.system import shell
 from gossamer.node.curve.choice import choice_text
+from gossamer.node.data_text import shared_text
 from gossamer.node.downloads.files import check_weight_files
 from gossamer.node.history.run_history import RunHistory
 from gossamer.node.model.export_request import Export
@@ -23,7 +24,6 @@ from gossamer.node.model.weights import Provenance, Weights
 from gossamer.node.result.report import run_result
 from gossamer.node.result.storage import Measurements
 from gossamer.node.runs.lineage import private_runs_through
-from gossamer.node.shared_data.data_text import shared_text
 from gossamer.node.status import RunResult
 from gossamer.training.inner.tasks import Task
 from gossamer.training.models.definition.extras import INSTALL

@@ -22,6 +22,8 @@ from gossamer.gossip.membership.states import KEEPING, PAUSED, is_paused
 from gossamer.gossip.probes.batches import ProbeBatch
 from gossamer.node.base.base import start_ref
 from gossamer.node.curve.warning import rise_warning
+from gossamer.node.duties.finish_requests import already_finished
+from gossamer.node.duties.supervision import Attach, keep_trainer_running
 from gossamer.node.mode import Mode
 from gossamer.node.model.one_byte_result import check_kind, provenance_of, subspace_ref
 from gossamer.node.model.weights import Provenance, Weights, WeightsKind
@@ -33,12 +35,10 @@ from gossamer.node.one_byte.mode import ONE_BYTE_PACE, POLL_S, OneByteMode, has_
 from gossamer.node.one_byte.probe_keeper import CHECKPOINT_S
 from gossamer.node.one_byte.progress import SPLIT_S_MAX, RunProgress
 from gossamer.node.peers.heartbeat_fields import is_keeper
-from gossamer.node.progress.finish_requests import already_finished
 from gossamer.node.progress.loss_monitor import merged_problem
 from gossamer.node.status import FinishVotes, NodeStatus, PeerStatus, Phase
 from gossamer.node.trainer.launcher import Launcher
 from gossamer.node.trainer.link import Link
-from gossamer.node.trainer.supervision import Attach, keep_trainer_running
 from gossamer.p2p.transport import PeerId
 from gossamer.training.inner.learner import WeightsUnavailable
 from gossamer.training.layout import ParameterLayout

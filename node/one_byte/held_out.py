@@ -13,10 +13,10 @@ from torch import Tensor
 
 from gossamer.node.curve.measuring import is_point_due
 from gossamer.node.curve.outcome import OUTCOME_FILE, Outcome
-from gossamer.node.curve.recorder import CurveRecorder
 from gossamer.node.home.folder import runtime_fix_for
 from gossamer.node.mode import Mode
 from gossamer.node.node import Node
+from gossamer.node.progress.curve_recorder import CurveRecorder
 from gossamer.node.trainer.builtin_handle import BuiltinHandle
 from gossamer.node.trainer.evaluator import Evaluator
 from gossamer.node.trainer.link import TrainerPaused

@@ -15,15 +15,15 @@ from msgspec import UNSET
 from msgspec.structs import replace
 
 from gossamer.gossip.membership.messages import Heartbeat
-from gossamer.node.curve.recorder import CurveRecorder
+from gossamer.node.duties.finish_requests import FINISH_REASON, FinishRequests
 from gossamer.node.estimates.time_remaining import SpeedMeter
 from gossamer.node.mode import Mode
 from gossamer.node.node import Node
 from gossamer.node.one_byte.mode import has_steps_left
 from gossamer.node.peers.heartbeat_fields import is_keeper
+from gossamer.node.progress.curve_recorder import CurveRecorder
 from gossamer.node.progress.data_sharing import DataSharing
 from gossamer.node.progress.deadline import Deadline
-from gossamer.node.progress.finish_requests import FINISH_REASON, FinishRequests
 from gossamer.node.progress.readings import sequences_read
 from gossamer.node.status import FinishVotes, NodeStatus
 from gossamer.training.data.sharing import SharedReader

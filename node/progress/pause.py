@@ -2,7 +2,7 @@
 
 The user's commands, ``--hours``, ``--no-train`` and the rules of ``node.progress.yielding`` determine ``is_wanted``.
 The mode then stops training, writes a checkpoint and takes over the live weights, and the supervisor
-(``node.trainer.supervision``) later starts a new trainer.
+(``node.duties.supervision``) later starts a new trainer.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ import trio
 from gossamer.common.errors import GossamerError
 from gossamer.gossip.notifier import ChangeNotifier
 from gossamer.gossip.stored_file import JSON, StoredFile
-from gossamer.node.progress.hours import Hours
+from gossamer.node.home.hours import Hours
 from gossamer.node.runtime import NodeOptions, Runtime
 from gossamer.node.status import PauseStage, PauseStatus, YieldsTo
 from gossamer.training.spec.run_spec import RunSpec

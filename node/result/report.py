@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 from gossamer.common.formatting import pluralize, rough_duration
+from gossamer.node.data_text import forgetting_remedy, share_text
 from gossamer.node.history.run_history import MEMBERS_LISTED_MAX, RunHistory
 from gossamer.node.result.comparison import Comparison
-from gossamer.node.shared_data.data_text import forgetting_remedy, share_text
 from gossamer.node.status import MemberPart, RunResult, SourceResult
 from gossamer.training.privacy.spent import epsilon_text
 from gossamer.training.spec.run_spec import RunSpec

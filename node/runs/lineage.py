@@ -12,11 +12,11 @@ import math
 from msgspec import UNSET
 from msgspec.structs import replace
 
+from gossamer.node.data_text import data_text, shared_text
 from gossamer.node.history.run_history import KnownMember
 from gossamer.node.home.folder import Home
 from gossamer.node.runs.past_runs import PastRun, continued_run, past_run
 from gossamer.node.runs.stored_run import StoredRun
-from gossamer.node.shared_data.data_text import data_text, shared_text
 from gossamer.training.inner.optimizers import learning_rate
 from gossamer.training.spec.earlier import (
     DATA_CHARS_MAX,

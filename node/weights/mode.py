@@ -30,7 +30,6 @@ from gossamer.gossip.merge.rules.blob_sizes import MergeShape
 from gossamer.gossip.merge.rules.record import repairs_of, rollback_height_of
 from gossamer.node.base.base import files_ref, start_ref
 from gossamer.node.curve.choice import undone_heights
-from gossamer.node.curve.recorder import AdoptedMerge, CurveRecorder
 from gossamer.node.curve.storage import best_of
 from gossamer.node.estimates.daily_costs import DailyCosts
 from gossamer.node.mode import Mode
@@ -40,6 +39,7 @@ from gossamer.node.model.unmerged import far_behind
 from gossamer.node.model.weights import Provenance, Weights, WeightsKind
 from gossamer.node.node import Node
 from gossamer.node.peers.heartbeat_fields import Signals
+from gossamer.node.progress.curve_recorder import AdoptedMerge, CurveRecorder
 from gossamer.node.progress.data_sharing import DataSharing
 from gossamer.node.rules.recipe import Recipe
 from gossamer.node.state.account import Account

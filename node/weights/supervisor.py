@@ -1,4 +1,4 @@
-"""Gives a restarted trainer its checkpoint and its weights. ``node.trainer.supervision`` decides when to restart it."""
+"""Gives a restarted trainer its checkpoint and its weights. ``node.duties.supervision`` decides when to restart it."""
 
 from __future__ import annotations
 
@@ -8,11 +8,11 @@ from functools import partial
 
 from torch import Tensor
 
+from gossamer.node.duties.supervision import Attach, keep_trainer_running
 from gossamer.node.state.checkpoints import Checkpoint, Checkpoints
 from gossamer.node.trainer.launcher import Launcher
 from gossamer.node.trainer.link import Link
 from gossamer.node.trainer.protocol import Restore, Skip
-from gossamer.node.trainer.supervision import Attach, keep_trainer_running
 from gossamer.node.weights.mode import WeightsMode
 from gossamer.training.inner.trainer import CheckpointError
 

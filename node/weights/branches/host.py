@@ -17,10 +17,10 @@ from gossamer.gossip.merge.rules.combination import BranchVerdict
 from gossamer.gossip.merge.rules.credibility import is_credible
 from gossamer.gossip.merge.rules.work import Work, side_by_side, work_of
 from gossamer.gossip.stored_file import SEALED_JSON, StoredFile
-from gossamer.node.curve.recorder import CurveRecorder
 from gossamer.node.mode import Mode
 from gossamer.node.model.kept_branches import FILES, KeptBranches, read_branches, write_branches
 from gossamer.node.node import Node
+from gossamer.node.progress.curve_recorder import CurveRecorder
 from gossamer.node.progress.data_sharing import DataSharing
 from gossamer.node.state.persistent_state import NodeStateStore
 from gossamer.node.status import KeptBranch

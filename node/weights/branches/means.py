@@ -17,7 +17,7 @@ from gossamer.gossip.merge.messages import BranchHead
 from gossamer.gossip.merge.rules.combination import BranchVerdict
 from gossamer.gossip.merge.timeouts import BYTES_PER_S_MIN
 from gossamer.gossip.messages import BlobRef
-from gossamer.node.curve.recorder import CurveRecorder
+from gossamer.node.progress.curve_recorder import CurveRecorder
 from gossamer.node.trainer.handle import TrainerHandle
 from gossamer.node.trainer.link import TrainerPaused
 from gossamer.node.weights.branches.verdicts import BranchLosses

@@ -16,11 +16,11 @@ from gossamer.common.errors import GossamerError
 from gossamer.gossip.merge.history.chain import MergeChain
 from gossamer.gossip.merge.rules.record import rate_factor
 from gossamer.gossip.messages import REPAIRS_MAX, BlobRef
-from gossamer.node.curve.recorder import CurveRecorder
 from gossamer.node.curve.spikes import SpikeWatch
 from gossamer.node.curve.warning import is_diverging, rise_warning
 from gossamer.node.mode import Mode
 from gossamer.node.node import Node
+from gossamer.node.progress.curve_recorder import CurveRecorder
 from gossamer.node.weights.defense.kept_merges import KeptMerges
 from gossamer.node.weights.defense.rollback import Rollbacks
 

@@ -23,11 +23,11 @@ from gossamer.gossip.merge.history.chain import MergeChain
 from gossamer.gossip.messages import BlobRef, GossipMessage
 from gossamer.node.curve.choice import undone_heights
 from gossamer.node.curve.history import BestMerge, Curve, least_rise
-from gossamer.node.curve.recorder import CurveRecorder
 from gossamer.node.curve.seen_merges import fingerprint, fingerprint_of
 from gossamer.node.curve.storage import best_path
 from gossamer.node.mode import Mode
 from gossamer.node.node import Node
+from gossamer.node.progress.curve_recorder import CurveRecorder
 from gossamer.node.state.weight_files import decode_weights
 from gossamer.node.status import CurvePoint, MergeReport
 from gossamer.node.trainer.handle import TrainerHandle

@@ -21,11 +21,11 @@ from gossamer.gossip.merge.merger import Merger
 from gossamer.gossip.merge.rules.blob_sizes import MergeRules
 from gossamer.gossip.merge.rules.record import quorum
 from gossamer.gossip.stewards.messages import EndRun
-from gossamer.node.curve.recorder import CurveRecorder
+from gossamer.node.duties.finish_requests import DecidedEnd, EndRequests, FinishRequests, already_finished
 from gossamer.node.mode import Mode
 from gossamer.node.node import Node
 from gossamer.node.peers.heartbeat_fields import Signals
-from gossamer.node.progress.finish_requests import DecidedEnd, EndRequests, FinishRequests, already_finished
+from gossamer.node.progress.curve_recorder import CurveRecorder
 from gossamer.node.status import FinishVotes
 from gossamer.node.weights.pacing.pauses import paused_members
 from gossamer.node.weights.pacing.schedule import Finished, NodeSchedule

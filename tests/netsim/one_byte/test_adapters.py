@@ -16,8 +16,8 @@ from gossamer.netsim.world.world import World
 from gossamer.node.costs import Costs
 from gossamer.node.daemon.control.describe import describe
 from gossamer.node.daemon.dashboard.local_node import actions_offered
+from gossamer.node.home.hours import Hours
 from gossamer.node.model.service import facts_of
-from gossamer.node.progress.hours import Hours
 from gossamer.training.one_byte.coordinates import values_of
 from gossamer.training.spec.defaults import for_shared_data
 from gossamer.training.spec.recipe_rules import LATEST

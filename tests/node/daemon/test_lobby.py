@@ -22,8 +22,8 @@ from gossamer.node.daemon.control.socket import Start
 from gossamer.node.daemon.lobby import Lobby, LobbyOptions, load_gate_state
 from gossamer.node.home.config import ConfigError
 from gossamer.node.home.config_file import load_config
+from gossamer.node.home.hours import Hours
 from gossamer.node.model.requests import ModelFacts
-from gossamer.node.progress.hours import Hours
 from gossamer.node.weights.merging.tracker import MergeTracker
 from gossamer.node.weights.mode import WeightsMode
 from gossamer.p2p.streams.rpc import call

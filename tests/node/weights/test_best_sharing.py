@@ -7,8 +7,8 @@ from msgspec.structs import replace
 from gossamer.netsim.learners.quadratic import Quadratic
 from gossamer.netsim.world.trainer import trainer_of
 from gossamer.node.curve.choice import chosen_best
-from gossamer.node.curve.recorder import CurveRecorder
 from gossamer.node.mode import chosen_best_of
+from gossamer.node.progress.curve_recorder import CurveRecorder
 from gossamer.node.weights.evaluation import best_sharing
 from gossamer.training.inner.learner import HeldOutSample
 from gossamer.training.spec.run_spec import parse_run_spec

@@ -8,7 +8,7 @@ import trio
 from gossamer.cli.views.status import status_text
 from gossamer.netsim.world.queries import has_unmerged_steps, head_of, height_of, last_merge_of, voters_of
 from gossamer.netsim.world.trainer import trainer_of
-from gossamer.node.progress.hours import Hours
+from gossamer.node.home.hours import Hours
 from gossamer.node.weights.standby import APART, APART_S, CATCH_UP_S_MAX
 from tests.netsim.checked_world import with_merge
 from tests.node.short_runs import (

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from gossamer.node.shared_data.data_text import data_text
+from gossamer.node.data_text import data_text
 from gossamer.training.spec.recipe_rules import LATEST
 from gossamer.training.spec.run_spec import (
     SpecError,

@@ -14,7 +14,7 @@ from gossamer.netsim.world.disk import SimDisk
 from gossamer.node.daemon.process import machine_watch
 from gossamer.node.daemon.process.machine_watch import DRIVER_S_MAX, MachineWatch
 from gossamer.node.home.config import NodeConfig
-from gossamer.node.progress.hours import Hours
+from gossamer.node.home.hours import Hours
 from gossamer.node.progress.pause import RETRY_S, Pause
 from gossamer.node.status import Phase
 

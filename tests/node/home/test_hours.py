@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 from gossamer.common.errors import GossamerError
 from gossamer.gossip.notifier import ChangeNotifier
 from gossamer.netsim.world.disk import SimDisk
-from gossamer.node.progress.hours import Hours
+from gossamer.node.home.hours import Hours
 from gossamer.node.progress.pause import CLOCK_POLL_S, FILE, RETRY_S, Pause, check_standby, starts_paused
 from gossamer.training.spec.run_spec import parse_run_spec
 
