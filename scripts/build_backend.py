@@ -1,11 +1,7 @@
-"""Build backend that wraps setuptools, and adds the C kernels and a .pth file to its wheels.
+"""Build backend that wraps setuptools, and adds the C kernels to its wheels.
 
 The kernels are optional: if they cannot be compiled, the wheel is built without them. They are plain shared libraries,
 so a wheel depends on the platform but not on the version of Python.
-
-The .pth file is for old systemd units. Before 0.1 the command line was the module ``cli``, and units written by
-``gossamer service install`` at that time start nodes with ``python -m cli``. That name is no longer installed, because
-it clashes with other projects. Python runs the .pth file at startup, and it redirects ``-m cli`` to the command line.
 """
 
 from __future__ import annotations
@@ -27,11 +23,6 @@ from packaging.tags import platform_tags
 from setuptools import build_meta
 from setuptools.build_meta import *  # noqa: F403 - the other hooks are its own
 
-PTH_NAME = "gossamer-old-units.pth"
-PTH_LINE = (
-    b'import sys; ["-m", "cli"] in (sys.orig_argv[1:3], sys.orig_argv[2:4])'
-    b' and __import__("gossamer.cli.legacy_entry")\n'
-)
 Settings = Mapping[str, Any] | None
 
 
@@ -58,12 +49,11 @@ def build_editable(
 ) -> str:
     """Build an editable wheel, and put the kernels next to their source."""
     with TemporaryDirectory() as scratch:
-        pure = Path(scratch, build_meta.build_editable(scratch, config_settings, metadata_directory))
         for library in _native_kernels(Path(scratch)):
             installed = kernel_build.SOURCE.with_name(library.name)
             installed.unlink(missing_ok=True)  # Overwriting it would crash the nodes that have it mapped.
             shutil.copy(library, installed)
-        return complete_wheel(pure, Path(folder), [], "any").name
+    return build_meta.build_editable(folder, config_settings, metadata_directory)
 
 
 def build_pure_wheel(folder: Path, settings: Settings = None, metadata_directory: str | None = None) -> Path:
@@ -75,13 +65,13 @@ def build_pure_wheel(folder: Path, settings: Settings = None, metadata_directory
 
 
 def complete_wheel(pure: Path, folder: Path, libraries: Sequence[Path], platform: str) -> Path:
-    """Copy a pure wheel into ``folder``, with the .pth file, the kernels' ``libraries`` and a ``platform`` tag."""
+    """Copy a pure wheel into ``folder``, with the kernels' ``libraries`` and a ``platform`` tag."""
     with ZipFile(pure) as archive:
         files = {name: archive.read(name) for name in archive.namelist()}
     (info,) = (name.removesuffix("/RECORD") for name in files if name.endswith(".dist-info/RECORD"))
     del files[f"{info}/RECORD"]
     added = {f"gossamer/training/{library.name}": library.read_bytes() for library in libraries}
-    files = {PTH_NAME: PTH_LINE, **added, **files}
+    files = added | files
     if libraries:
         description = files[f"{info}/WHEEL"].replace(b"Purelib: true", b"Purelib: false")
         files[f"{info}/WHEEL"] = description.replace(b"py3-none-any", f"py3-none-{platform}".encode())

@@ -1,6 +1,5 @@
-"""Packaging: any checkout builds a wheel with one package, its kernels, and a shim for ``python -m cli``."""
+"""Packaging: any checkout builds a wheel with one package and its kernels."""
 
-import ast
 import base64
 import hashlib
 import os
@@ -58,9 +57,6 @@ def test_build_adds_the_kernels_and_the_legacy_pth_file(
         assert files["gossamer/training/_kernels_portable.so"] == b"code"
     else:
         assert (tmp_path / "_kernels_portable.so").read_text() == "code"
-    assert isinstance(ast.parse(files["gossamer-old-units.pth"]).body[0], ast.Import), (
-        "site runs only imports"
-    )
     *record, last = files.pop("gossamer-1.dist-info/RECORD").decode().splitlines()
     assert last == "gossamer-1.dist-info/RECORD,,"
     for line, (path, content) in zip(record, files.items(), strict=True):
@@ -86,26 +82,6 @@ def test_zig_is_requested_only_where_it_is_needed_and_works(
     requested = [Requirement(each).name for each in backend.get_requires_for_build_wheel()]
     assert requested == (["ziglang"] if target else [])
     assert (target or "cc") in backend.kernel_build.native([tag]).compile
-
-
-def test_pth_line_only_affects_the_legacy_command(backend: ModuleType, tmp_path: Path) -> None:
-    code = backend.PTH_LINE.decode() + "\nprint('gossamer' in sys.modules)"
-    plain = subprocess.run([sys.executable, "-P", "-c", code], capture_output=True, text=True, check=True)
-    assert plain.stdout == "False\n"
-    # Start it as an old service unit does. The site module runs the line before the module is looked up.
-    site = tmp_path / "site"
-    site.mkdir()
-    (site / "sitecustomize.py").write_bytes(backend.PTH_LINE)
-    legacy = subprocess.run(
-        [sys.executable, "-P", "-m", "cli", "--help"],
-        env={"PYTHONPATH": str(site), "NO_COLOR": "1"},
-        cwd=tmp_path,
-        capture_output=True,
-        text=True,
-        check=False,
-    )
-    assert legacy.returncode == 0, legacy.stderr
-    assert "testnet" in legacy.stdout
 
 
 @pytest.fixture(scope="module")
