@@ -28,7 +28,7 @@ def backend(monkeypatch: pytest.MonkeyPatch) -> ModuleType:
 
 
 @pytest.mark.parametrize("hook", ["build_wheel", "build_editable"])
-def test_build_adds_the_kernels_and_the_legacy_pth_file(
+def test_build_adds_the_kernels(
     backend: ModuleType, hook: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def build_pure(folder: str, *_: object) -> str:

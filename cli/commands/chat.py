@@ -22,7 +22,6 @@ from gossamer.cli.inputs.weights import (
     MODEL_HELP,
     WEIGHTS_NAMES,
     ModelChoice,
-    explaining_old_node,
     model_kind,
 )
 from gossamer.cli.views.model_text import model_text
@@ -236,24 +235,8 @@ def _tell_choice(common: CommandContext, request: Chat, which: str | None) -> No
 
 
 def _check_node(common: CommandContext, request: Chat) -> ChatReply:
-    from gossamer.node.daemon.control.socket import ControlError
-
-    try:
-        with common.activity("waiting for the node"), explaining_old_node(request.which):
-            return common.request("chat", request, result_type=ChatReply, timeout_s=WORK_TIMEOUT_S)
-    except ControlError as error:
-        if error.code == "BadRequest" and "unknown method" in error.what:
-            raise GossamerError(
-                "the running node cannot chat",
-                why="it was started with an older version of gossamer",
-                fix=[
-                    "stop it: gossamer stop",
-                    "then chat with its result, or start it again first",
-                    "or leave it running: gossamer export --out tuned",
-                    "and: gossamer chat --model tuned",
-                ],
-            ) from error
-        raise
+    with common.activity("waiting for the node"):
+        return common.request("chat", request, result_type=ChatReply, timeout_s=WORK_TIMEOUT_S)
 
 
 def _ask_node(common: CommandContext, request: Chat, show: Callable[[ChatPart], None]) -> ChatReply:

@@ -6,7 +6,6 @@ import threading
 from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
-from msgspec.structs import replace
 from rich.live import Live
 from rich.markup import escape
 
@@ -25,7 +24,7 @@ from gossamer.common.system import shell
 from gossamer.node.status import FinishVotes, MergePreview, MergeReport, NodeStatus
 
 if TYPE_CHECKING:
-    from gossamer.node.daemon.control.socket import Sample
+    pass
 
 
 MERGE_TIMEOUT_S = 150.0
@@ -169,7 +168,6 @@ def merge_now(common: CommandContext) -> None:
     common.print(report, "\n".join(lines))
 
 
-@command(merge_app, "foretell", hidden=True)
 @command(merge_app, "preview")
 def merge_preview(
     common: CommandContext,
@@ -236,27 +234,10 @@ def sample(
     refuse_custom_run(common.home, "has a model that the node cannot run")
     request = Sample(prompt=prompt, count=count, temperature=temperature, which=weights_kind(which), raw=raw)
     with common.activity("generating text"):
-        answer = _request_sample(common, request)
+        answer = common.request("sample", request, timeout_s=WORK_TIMEOUT_S)
     if answer.get("question") and not prompt:
         common.hint(f"> {answer['question']}")
     common.print(answer, escape(model_text(answer["text"])))
-    if not raw and "question" not in answer and common.request("status").get("unit") == "token":
-        common.hint(
-            "the node runs an older version, which does not use the chat template; to update it: gossamer stop"
-            "    then: gossamer run"
-        )
-
-
-def _request_sample(common: CommandContext, request: Sample) -> dict[str, Any]:
-    from gossamer.node.daemon.control.socket import ControlError
-
-    try:
-        return common.request("sample", request, timeout_s=WORK_TIMEOUT_S)
-    except ControlError as error:
-        if error.code != "BadRequest" or not request.raw:
-            raise
-    # Older nodes reject the parameter, and always continue the prompt.
-    return common.request("sample", replace(request, raw=False), timeout_s=WORK_TIMEOUT_S)
 
 
 def stop(

@@ -16,7 +16,6 @@ from gossamer.cli.inputs.weights import (
     MODEL_HELP,
     WEIGHTS_NAMES,
     ModelChoice,
-    explaining_old_node,
     model_kind,
 )
 
@@ -58,8 +57,7 @@ def _measure(common: CommandContext, request: Evaluate, name: str | None) -> dic
     try:
         check_is_current(home, name)
         refuse_custom_run(home, "cannot be evaluated by the node")
-        with explaining_old_node(request.which):
-            return common.request("evaluate", request, timeout_s=WORK_TIMEOUT_S)
+        return common.request("evaluate", request, timeout_s=WORK_TIMEOUT_S)
     except NoDaemon as error:
         run = past_run(home, home.remembered_run()) if name is None else find_run(home, name)
         if run is not None and run.spec.probes_weights:

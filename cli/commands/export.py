@@ -136,12 +136,6 @@ def export(
             why="a system service has a private /tmp, which is deleted when it stops",
             fix=_export_command(which, format_flags, visible_path),
         )
-    if request.is_gguf and answer.get("kind") != "gguf":
-        raise GossamerError(
-            f"the node wrote {out}, but not as GGUF",
-            why="it runs an earlier release of gossamer",
-            fix=f"remove {shell.quote(str(out))}, stop the node and export again: gossamer stop",
-        )
     common.print(answer, escape("\n".join(_summary(answer, kind))))
     for note in (*answer.get("notes", ()), *_format_notes(Path(answer["path"]))):
         common.warn(f"warning  {note}")

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 import time
 from typing import TYPE_CHECKING, Annotated, Any
 
@@ -51,7 +50,6 @@ def invite(
     run. The invite of a private swarm admits anyone who reads it until it expires, so keep it secret.
     """
     from gossamer.cli.views.invite_advice import advice
-    from gossamer.gossip.address_ranges import widest_scope
     from gossamer.node.daemon.control.invites import NetworkFacts
     from gossamer.node.daemon.control.socket import MakeInvite
     from gossamer.node.data_text import shared_text
@@ -61,8 +59,6 @@ def invite(
     check_is_current(common.home, run)
     expires_s = None if expires == "never" else parse_duration_s(expires)
     answer = _poll_invite(common, MakeInvite(peers=peers, expires_s=expires_s, address=address))
-    # Nodes of earlier releases do not report the audience.
-    answer.setdefault("audience", widest_scope(re.findall(r"[?&]peer=([^&]+)", answer["invite"])))
     common.print(answer, escape(answer["invite"]))
     expires_unix_s = answer["expires_unix_s"]
     common.err().print("expires  " + ("never" if expires_unix_s is None else utc_text(expires_unix_s)))

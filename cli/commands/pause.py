@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import threading
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import TYPE_CHECKING, Annotated
 
 import typer
 
@@ -14,7 +14,7 @@ from gossamer.common.formatting import duration
 from gossamer.node.status import NodeStatus, PauseStage, pause_text, steps_text
 
 if TYPE_CHECKING:
-    from gossamer.node.params import Params
+    pass
 
 POLL_S = 0.25
 WAIT_S_MAX = 1800.0
@@ -42,7 +42,7 @@ def pause(
 
     if for_s is not None and for_s > PAUSE_S_MAX:
         raise typer.BadParameter("the limit is a year; omit it to pause until you resume", param_hint="--for")
-    _request(common, "pause", Pause(for_s=for_s))
+    common.request("pause", Pause(for_s=for_s))
     status = _wait_while(common, "pausing", "finishing the step and writing a checkpoint")
     text = "the pause has already ended"
     if status.pause is not None and status.pause.stage == "paused":
@@ -62,7 +62,7 @@ def resume(common: CommandContext) -> None:
     """
     from gossamer.node.daemon.control.socket import Resume
 
-    was_paused = _request(common, "resume", Resume())["was_paused"]
+    was_paused = common.request("resume", Resume())["was_paused"]
     status = _wait_while(common, "resuming", "loading the model")
     if status.pause is not None:
         raise GossamerError(
@@ -76,21 +76,6 @@ def resume(common: CommandContext) -> None:
     common.print(
         {"step": status.step, "was_paused": was_paused}, text if was_paused else "this node is not paused"
     )
-
-
-def _request(common: CommandContext, method: str, params: Params) -> dict[str, Any]:
-    from gossamer.node.daemon.control.socket import ControlError
-
-    try:
-        return common.request(method, params)
-    except ControlError as error:
-        if error.code != "BadRequest":
-            raise
-        raise GossamerError(
-            "this node cannot pause",
-            why="it runs an earlier release of gossamer",
-            fix="stop it instead: gossamer stop    later: gossamer run",
-        ) from error
 
 
 def _wait_while(common: CommandContext, stage: PauseStage, activity: str) -> NodeStatus:

@@ -31,7 +31,7 @@ LIST = Path(__file__).with_name("offered.json")
 ANSWERS = {
     "status": NodeStatus,
     "merge now": MergeReport,
-    "merge foretell": MergePreview,
+    "merge preview": MergePreview,
     "log show": LogStatus,
     "log verify": LogVerification,
     "doctor": Finding,

@@ -27,7 +27,6 @@ from scripts.reference.rendering import prose, toml_value
 from tests.compatibility import offered
 
 HIDDEN = {
-    "gossamer merge foretell",
     "gossamer testnet up --prepared",
     "gossamer run --parent",
     "gossamer run --swarm-key",

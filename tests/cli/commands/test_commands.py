@@ -206,8 +206,8 @@ def test_merge_preview_reports_the_gain(gossamer: Gossamer, node: FakeNode) -> N
     assert "2.5000, the mean of 2 models" in shown
     assert "+0.2500: a merge would lower" in shown
     node.preview = msgspec.structs.replace(node.preview, merged=3.0)
-    assert "-0.5000: the models have drifted too far apart" in gossamer("merge", "foretell").out
-    assert json.loads(gossamer("merge", "foretell", "--json").out)["merged"] == 3.0
+    assert "-0.5000: the models have drifted too far apart" in gossamer("merge", "preview").out
+    assert json.loads(gossamer("merge", "preview", "--json").out)["merged"] == 3.0
 
 
 def test_error_is_three_lines_on_stderr_without_traceback(gossamer: Gossamer, node: FakeNode) -> None:

@@ -157,22 +157,6 @@ def test_ctrl_c_stops_an_answer_and_the_session_goes_on(gossamer, requests, keyb
     assert contents(requests)[-1] == ["early\nlate", "EARLY\n", "next"]
 
 
-def test_released_node_is_explained(gossamer, home, pipe):
-    async def sample(request):
-        if request.raw:
-            raise ValueError("Object contains unknown field `raw`")
-        return {"text": "continued", "cpu_s": 0.0}
-
-    async def status(_):
-        return fake_node.status_of(0, unit="token")
-
-    with fake_node.running(home, {"sample": sample, "status": status}):
-        refused, sampled, raw = gossamer("chat", "hi"), gossamer("sample"), gossamer("sample", "--raw")
-    assert (refused.code, "older version" in refused.err) == (ExitCode.FAILED, True)
-    assert (sampled.out, "older version" in sampled.err) == ("continued\n", True)
-    assert (raw.out, raw.err) == ("continued\n", "")
-
-
 @pytest.mark.parametrize(
     ("model", "why"), [(GptSpec(), "byte-level"), (MlpSpec(inputs=4, classes=2), "classifier")]
 )

@@ -98,11 +98,6 @@ def test_built_in_model_is_not_passed_off_as_another_format(gossamer, stored_wei
     assert "model.pt is a safetensors file, despite its name" in gossamer("export", "--out", "model.pt").err
 
 
-def test_node_of_an_earlier_release_cannot_write_gguf(gossamer, node):
-    refused = gossamer("export", "--which", "live", "--out", "model.gguf")
-    assert (refused.code, "but not as GGUF" in refused.err) == (ExitCode.FAILED, True)
-
-
 def test_progress_is_read_from_the_unfinished_export(tmp_path):
     assert written_so_far(tmp_path / "model.gguf") == written_so_far(tmp_path) == ""
     with partial_path(tmp_path / "model.gguf").open("wb") as file:
