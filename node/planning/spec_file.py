@@ -7,6 +7,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import msgspec
+import tomli_w
 
 from gossamer.common.errors import GossamerError
 from gossamer.node.downloads.hub_data import HubName
@@ -16,7 +17,6 @@ from gossamer.training.spec.recommended import Table
 from gossamer.training.spec.run_spec import (
     RunSpec,
     SpecError,
-    fields_as_toml,
     parse_run_spec,
     spec_from_fields,
 )
@@ -116,7 +116,7 @@ def check_not_exists(file: Path) -> None:
 
 def write_run(file: Path, spec: RunSpec) -> None:
     """Write ``spec`` with comments. Raises GossamerError, and writes nothing, if it could not be parsed back."""
-    text = _with_comments(fields_as_toml(_fields_to_write(spec)), _section_comments(spec))
+    text = _with_comments(tomli_w.dumps(_fields_to_write(spec)), _section_comments(spec))
     parse_run_spec(text, origin=f"called {spec.name}")
     try:
         with file.open("x", encoding="utf-8") as out:

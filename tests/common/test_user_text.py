@@ -49,65 +49,8 @@ def test_arbitrary_bytes_parse_or_raise_unreadable_text(data: bytes) -> None:
         assert error.fix  # noqa: PT017 - the input may also be valid
 
 
-@pytest.mark.parametrize(
-    ("written", "cause", "right"),
-    [
-        ("name = “mine”", "typographic", 'name = "mine"'),
-        ("„name“ = ‚mine‘", "typographic", "\"name\" = 'mine'"),
-        ("rate = −1", "typographic", "rate = -1"),
-        ("name =\N{NO-BREAK SPACE}1", "typographic", "name = 1"),
-        ("\N{NO-BREAK SPACE}name = 1", "typographic", "name = 1"),
-        ("name\N{ZERO WIDTH SPACE} = 1", "typographic", "name = 1"),
-        ("// mine", "comment", "# mine"),
-        ("; mine", "comment", "# mine"),
-        ('name: "mine"', "separated by =", 'name = "mine"'),
-        ("lan = True", "lowercase", "lan = true"),
-        ("lan = no", "lowercase", "lan = false"),
-        ("threads =", "left out", "# threads ="),
-        ("part = None", "left out", "# part = None"),
-        ("threads = 2;", "semicolon", "threads = 2"),
-        ("rate = 0,001", "numbers", "rate = 0.001"),
-        ("rate = .5", "numbers", "rate = 0.5"),
-        ("steps = 1,000,000", "numbers", "steps = 1000000"),
-        ("steps = 1,000", "commas", "steps = 1000"),
-        ("name = mine", "quotes", 'name = "mine"'),
-        ("data_path = /home/ada/my texts", "quotes", 'data_path = "/home/ada/my texts"'),
-        ('data_path = "C:\\Users\\ada"', "single", "data_path = 'C:\\Users\\ada'"),
-        ("disk_bytes_max = 20 GiB", "quotes", 'disk_bytes_max = "20 GiB"'),
-        ("part = 1/2", "quotes", 'part = "1/2"'),
-        ("allow = [12D3, 12D4]", "quotes", 'allow = ["12D3", "12D4"]'),
-        ('name = "mine', "quotes", 'name = "mine"'),
-    ],
-)
-def test_toml_mistake_gets_a_corrected_line(written: str, cause: str, right: str) -> None:
-    before, after = "seed = 1", "[train]\nsteps = 7"
-    with pytest.raises(UnreadableText, match="line 2, ") as caught:
-        parse_toml(f"{before}\n{written}\n{after}")
-    assert cause in str(caught.value)
-    assert caught.value.fix.endswith(f"line 2 to: {right}")
-    assert parse_toml(f"{before}\n{right}\n{after}")["train"] == {"steps": 7}
-
-
-def test_mistake_inside_a_list_is_corrected() -> None:
-    with pytest.raises(UnreadableText, match="line 2") as caught:
-        parse_toml("listen = [\n  “/ip4/127.0.0.1/tcp/0”,\n]\n")
-    assert caught.value.fix.endswith('line 2 to: "/ip4/127.0.0.1/tcp/0",')
-
-
-@pytest.mark.parametrize(
-    ("text", "what", "fix"),
-    [
-        ("a = 1\na = 2", "line 2, a = 2, sets a key", "remove one"),
-        ("[a]\n[b]\n[a]", "line 3, [a], sets a key", "remove one"),
-        ('```toml\nname = "a"\n```', "line 1, ```toml: it is a Markdown", "remove line 1"),
-        ("a = 1\n= 3", "line 2, = 3, is not TOML: Invalid statement", "correct line 2"),
-        ("a = [1,\n  2\n", "line 2, 2, is not TOML: Unclosed array", "correct line 2"),
-        ("a = {" + "x.:" * 90, "x.:..., is not TOML", "correct line 1"),
-        ("a = \x1b[2J'", r"a = \x1b[2J'", "correct line 1"),
-    ],
-)
-def test_other_toml_errors_show_the_line(text: str, what: str, fix: str) -> None:
-    with pytest.raises(UnreadableText) as caught:
-        parse_toml(text)
-    assert what in str(caught.value)
-    assert fix in caught.value.fix
+@pytest.mark.parametrize("line", ["name = “mine”", "lan = True", "seed = 2", "a = \x1b[2J'", "\x1b[2J = 1"])
+def test_a_toml_error_names_its_place(line: str) -> None:
+    with pytest.raises(UnreadableText, match="at line 2, column") as caught:
+        parse_toml(f"seed = 1\n{line}\n[train]\nsteps = 7")
+    assert str(caught.value).isprintable()

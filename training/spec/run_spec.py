@@ -9,9 +9,10 @@ from __future__ import annotations
 
 import math
 from pathlib import Path
-from typing import Annotated, Any
+from typing import Annotated
 
 import msgspec
+import tomli_w
 from blake3 import blake3
 from msgspec import UNSET, Meta, UnsetType
 
@@ -653,29 +654,7 @@ def spec_as_toml(spec: RunSpec) -> str:
     fields = msgspec.to_builtins(spec)
     if spec.is_custom:
         del fields["data"], fields["optimizer"]  # These are the program's.
-    return fields_as_toml(fields)
-
-
-def fields_as_toml(fields: Table) -> str:
-    # tomli-w would put each array element on its own line and respell floats, changing the bytes of exports.
-    return "\n".join(_toml_table(fields, "")) + "\n"
-
-
-def _toml_table(fields: dict[str, Any], prefix: str) -> list[str]:
-    lines = [f"{key} = {_toml_value(value)}" for key, value in fields.items() if not isinstance(value, dict)]
-    for key, value in fields.items():
-        if isinstance(value, dict):
-            lines += ["", f"[{prefix}{key}]", *_toml_table(value, f"{prefix}{key}.")]
-    return lines
-
-
-def _toml_value(value: object) -> str:
-    if isinstance(value, list | tuple):
-        return f"[{', '.join(map(_toml_value, value))}]"
-    if isinstance(value, dict):
-        return "{ " + ", ".join(f"{key} = {_toml_value(item)}" for key, item in value.items()) + " }"
-    # JSON is valid TOML for plain names, numbers and lists of numbers, including its short form of 1e-05.
-    return msgspec.json.encode(value).decode()
+    return tomli_w.dumps(fields)
 
 
 def _too_old(why: str) -> SpecError:

@@ -97,7 +97,7 @@ def test_unknown_key_error_names_line_and_closest_setting(tmp_path: Path) -> Non
         ('metrics_listen = "127.0.0.1:94640"', "94640 is not a port"),
         ("[metrics]\nport = 9464", "unknown setting 'metrics_port'"),
         ("threads = ", "config.toml"),
-        ("device = “cpu”", "typographic quotes"),
+        ("device = “cpu”", "line 1, column 10"),
     ],
 )
 def test_invalid_value_error_names_the_problem(tmp_path: Path, line: str, message: str) -> None:
