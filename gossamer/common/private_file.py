@@ -7,7 +7,7 @@ from pathlib import Path
 
 from gossamer.common.errors import GossamerError
 from gossamer.common.system import access
-from gossamer.common.system.files import sync
+from gossamer.common.system.files import delete, replace, sync
 
 
 def create_private(path: Path, data: bytes) -> None:
@@ -21,6 +21,14 @@ def create_private(path: Path, data: bytes) -> None:
     except OSError:
         path.unlink()  # A partial file would block the next attempt.
         raise
+
+
+def write_atomically(path: Path, data: bytes) -> None:
+    """Replace ``path`` with a private file. Even a power cut leaves the old or the new one. Raises OSError."""
+    partial = path.with_name(f".{path.name}.{os.getpid()}.partial")
+    delete(partial)  # A crash may have left one behind.
+    create_private(partial, data)
+    replace(partial, path, durable=True)
 
 
 def read_private(path: Path, error_type: type[GossamerError], *, use: str, risk: str) -> bytes:

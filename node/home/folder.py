@@ -20,6 +20,7 @@ from typing import cast
 import platformdirs
 
 from gossamer.common.errors import DiskFull, GossamerError, leaves
+from gossamer.common.private_file import write_atomically
 from gossamer.common.system import files, locks, shell
 from gossamer.common.system.access import (
     create_private_folder,
@@ -135,9 +136,7 @@ class Home:
     def remember_run(self, run: bytes) -> None:
         """Make ``run`` the one that ``gossamer run`` resumes by default."""
         self.create()
-        partial = self.runs_folder / "current.partial"
-        files.write_text(partial, run.hex() + "\n")
-        files.replace(partial, self.runs_folder / "current")
+        write_atomically(self.runs_folder / "current", f"{run.hex()}\n".encode())
 
     def forget_run(self) -> None:
         (self.runs_folder / "current").unlink(missing_ok=True)

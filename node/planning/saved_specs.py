@@ -17,8 +17,8 @@ import structlog
 from blake3 import blake3
 
 from gossamer.common.errors import GossamerError, UsageError
+from gossamer.common.private_file import write_atomically
 from gossamer.common.system import shell
-from gossamer.common.system.files import replace
 from gossamer.node.home.folder import Home
 from gossamer.node.planning.founder import as_requested
 from gossamer.node.planning.request import RunRequest
@@ -154,10 +154,9 @@ def _follow_data(path: Path, earlier: _Note, note: _Note) -> None:
     updated = msgspec.structs.replace(note, options=earlier.options)
     if note.content and updated != earlier:
         with contextlib.suppress(OSError):
-            status, unfinished = path.stat(), path.with_suffix(".unfinished")
-            unfinished.write_bytes(msgspec.json.encode(updated))
-            os.utime(unfinished, ns=(status.st_atime_ns, status.st_mtime_ns))
-            replace(unfinished, path)
+            status = path.stat()
+            write_atomically(path, msgspec.json.encode(updated))
+            os.utime(path, ns=(status.st_atime_ns, status.st_mtime_ns))
 
 
 def similar_run(home: Home, request: RunRequest) -> str | None:

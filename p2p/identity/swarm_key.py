@@ -16,8 +16,7 @@ from pathlib import Path
 from blake3 import blake3
 
 from gossamer.common.errors import SwarmKeyError
-from gossamer.common.private_file import create_private, read_private
-from gossamer.common.system import files
+from gossamer.common.private_file import read_private, write_atomically
 from gossamer.common.system.access import create_private_folder
 from gossamer.common.user_text import decode_lines
 
@@ -66,12 +65,9 @@ class SwarmKey:
 
     def store(self, path: Path) -> None:
         """Atomically write the key to the private file ``path``, replacing any existing file. Raises SwarmKeyError."""
-        partial = path.with_name(path.name + ".partial")
         try:
             create_private_folder(path.parent)
-            partial.unlink(missing_ok=True)  # A crash may have left one behind.
-            create_private(partial, _FILE.format(self.secret.hex()).encode())
-            files.replace(partial, path)
+            write_atomically(path, _FILE.format(self.secret.hex()).encode())
         except OSError as error:
             raise SwarmKeyError(
                 f"cannot write {path}: {error.strerror}",

@@ -23,7 +23,7 @@ from msgspec import Meta
 from numpy.typing import NDArray
 
 from gossamer.common.errors import GossamerError
-from gossamer.common.system import files
+from gossamer.common.private_file import write_atomically
 from gossamer.common.system.access import create_private_folder
 from gossamer.training.privacy.spent import PrivacySpent
 
@@ -140,14 +140,9 @@ class Ledger:
         return np.frombuffer(data, "<u8")
 
     def _write(self, file: Path, data: bytes) -> None:
-        unfinished = file.with_suffix(".unfinished")
         with _explained(file):
             create_private_folder(self._folder)
-            with unfinished.open("wb") as out:
-                out.write(data)
-                out.flush()
-                files.sync(out.fileno())
-            files.replace(unfinished, file, durable=True)
+            write_atomically(file, data)
 
 
 def _name_of(data: bytes) -> str:

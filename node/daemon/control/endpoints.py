@@ -21,8 +21,8 @@ import msgspec
 import trio
 from msgspec import Meta
 
-from gossamer.common.private_file import create_private
-from gossamer.common.system import files, sockets
+from gossamer.common.private_file import write_atomically
+from gossamer.common.system import sockets
 from gossamer.common.system.access import other_readers
 
 LOOPBACK = "127.0.0.1"
@@ -93,10 +93,7 @@ class LoopbackEndpoint:
             sock.bind((LOOPBACK, 0))
             sock.listen(backlog)
             access = _Access(sock.getsockname()[1], self._client_secret, self._node_secret)
-            partial = self._path.with_suffix(".partial")
-            files.delete(partial)
-            create_private(partial, msgspec.json.encode(access))
-            files.replace(partial, self._path)
+            write_atomically(self._path, msgspec.json.encode(access))
         return sock
 
     async def admit(self, stream: trio.SocketStream) -> bool:

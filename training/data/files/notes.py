@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 from contextlib import suppress
 from pathlib import Path
 from typing import TypeVar
@@ -10,7 +9,7 @@ from typing import TypeVar
 import msgspec
 from blake3 import blake3
 
-from gossamer.common.system.files import replace
+from gossamer.common.private_file import write_atomically
 from gossamer.training.data.documents import DataError
 from gossamer.training.data.read_report import printable_name
 
@@ -33,14 +32,9 @@ def read_note(path: Path, kind: type[T]) -> T | None:
 
 def write_note(path: Path, value: object) -> None:
     """Replace the file at once. Raises DataError."""
-    unfinished = path.with_name(f"{path.name}.{os.getpid()}")
     try:
         path.parent.mkdir(parents=True, exist_ok=True)
-        with unfinished.open("wb") as file:
-            file.write(encode_note(value))
-            file.flush()
-            os.fsync(file.fileno())
-        replace(unfinished, path)
+        write_atomically(path, encode_note(value))
     except OSError as error:
         raise DataError(
             f"cannot write {printable_name(path)}: {error.strerror or error}",
