@@ -234,7 +234,7 @@ def sample(
     refuse_custom_run(common.home, "has a model that the node cannot run")
     request = Sample(prompt=prompt, count=count, temperature=temperature, which=weights_kind(which), raw=raw)
     with common.activity("generating text"):
-        answer = common.request("sample", request, timeout_s=WORK_TIMEOUT_S)
+        answer: dict[str, Any] = common.request("sample", request, timeout_s=WORK_TIMEOUT_S)
     if answer.get("question") and not prompt:
         common.hint(f"> {answer['question']}")
     common.print(answer, escape(model_text(answer["text"])))

@@ -62,7 +62,7 @@ def resume(common: CommandContext) -> None:
     """
     from gossamer.node.daemon.control.socket import Resume
 
-    was_paused = common.request("resume", Resume())["was_paused"]
+    was_paused: bool = common.request("resume", Resume())["was_paused"]
     status = _wait_while(common, "resuming", "loading the model")
     if status.pause is not None:
         raise GossamerError(

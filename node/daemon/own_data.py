@@ -94,16 +94,14 @@ class OwnData:
             return []
 
     def _refusal(self, path: Path, file: DataFile, columns: Columns) -> ProtectedRecords:
-        options = f"--data {shell.quote(str(path))}" + (
-            f" --columns {shell.quote(str(columns))}" if columns else ""
-        )
+        options = shell.join([str(path), *(["--columns", str(columns)] if columns else [])])
         return ProtectedRecords(
             f"{printable_name(file.path)} has records that you have protected with differential privacy,"
             f" but the run {self.spec.name} would use them without it",
             why="its members would get these records, or learn from them without noise",
             fix=[
                 "use other data, or start or join a run with --epsilon",
-                f"or give the protection up for good, and start again: gossamer data unprotect {options}",
+                f"or give the protection up for good, and start again: gossamer data unprotect --data {options}",
             ],
         )
 
