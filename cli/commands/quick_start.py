@@ -90,7 +90,7 @@ def plan_spec(
             from gossamer.node.planning.process import plan_in_subprocess
 
         plan = plan_in_subprocess(
-            replace(request, name=name, ledger=home.privacy_folder), config, common.doing
+            replace(request, name=name, home_folder=home.data_folder), config, common.doing
         )
         file = saved_specs.save_spec(home, request, plan.spec)
     if warning := view.unused_gpu_warning(plan):

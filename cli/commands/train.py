@@ -74,7 +74,7 @@ def new(
         data = configured_data(config)
     name = new_run.name or default_name(file, model, data if new_run.share_data else None)
     request = replace(new_run, name=name).request(data, others, public=public, starts_here=False)
-    request = replace(request, ledger=common.home.privacy_folder)
+    request = replace(request, home_folder=common.home.data_folder)
     check_not_exists(file)
     common.show_log(brief=True)
     with common.activity("reading the data" if model is None else "inspecting the model and the data"):
@@ -186,7 +186,7 @@ def continue_last(
         share_data=share_data,
         traffic=traffic,
         epsilon=epsilon,
-        ledger=home.privacy_folder,
+        home_folder=home.data_folder,
     )
     past = check_continuable(home, past, request, run)
     if past.spec.one_byte and learning_rate is not None:

@@ -286,8 +286,6 @@ def next_step_lines(
         start += ["--epsilon", f"{request.epsilon:g}"]
     if request.public:
         start.append("--public")
-    if request.one_byte:
-        start.append("--private")  # No member can check another's probes.
     lines = [f"written  {file}"]
     if has_inputs and not isinstance(plan.spec.model, MlpSpec):
         lines.append(f"check it {shell.join(['gossamer', 'data', 'show', *run])}")

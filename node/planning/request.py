@@ -89,8 +89,8 @@ class RunRequest:
     """The run's traffic budget in bytes, or 0 for none. None selects the default."""
     epsilon: float | None = None
     """Trains with differential privacy."""
-    ledger: Path | None = None
-    """The folder with what this machine's data has spent of its privacy budget."""
+    home_folder: Path | None = None
+    """The data folder of the home that plans the run."""
     one_byte: bool = False
     public: bool = False
     stewards: tuple[str, ...] = ()
@@ -127,8 +127,13 @@ class RunRequest:
 
     @property
     def runs_folder(self) -> Path | None:
-        """That of the home with the ``ledger``. The records that the run shares are kept there."""
-        return self.ledger and Home.at(self.ledger.parent).runs_folder
+        """The records that the run shares are kept there."""
+        return self.home_folder and Home.at(self.home_folder).runs_folder
+
+    @property
+    def ledger(self) -> Path | None:
+        """The folder with what this machine's data has spent of its privacy budget."""
+        return self.home_folder and Home.at(self.home_folder).privacy_folder
 
     def _check_privacy(self) -> None:
         conflicts = {

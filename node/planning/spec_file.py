@@ -68,7 +68,7 @@ ABOUT_SHARED_DATA = {
 ABOUT_ONE_BYTE = {
     "model.lora": "Each adapter has rank x rank trained values. A higher rank learns more, but needs more traffic.",
     "one_byte": "Members send one-byte probes instead of merging. step_size is calibrated, so it suits any model.\n"
-    "# probes: the most that a member sends per step. Start the run with --private, and only with people you trust.",
+    "# probes: the most that a member sends per step. Train only with people you trust.",
 }
 ABOUT_PRIVACY = {
     "model.lora": "Only the LoRA adapters are trained, merged and sent.",

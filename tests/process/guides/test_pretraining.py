@@ -74,7 +74,7 @@ async def pretrain(patch):
     both = ada, bo = member("ada"), member("bo")
     patch.setenv("HF_HOME", str(Path("hf-ada").absolute()))
     write_spec(Path("farm.toml"))
-    with ada.running("--run", "farm.toml", "--base", "shape", *MEMBER, "--private", "--wait-for", "2"):
+    with ada.running("--run", "farm.toml", "--base", "shape", *MEMBER, "--wait-for", "2"):
         await until([ada], lambda _: True, seconds=2 * WAIT_S_MAX)
         shutil.rmtree("shape")
         patch.setenv("HF_HOME", str(Path("hf-bo").absolute()))

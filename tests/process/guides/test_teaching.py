@@ -55,7 +55,7 @@ async def teach():
     """Return the result at a member that joined with only the invite, and was killed once."""
     both = ada, bo = member("ada"), member("bo")
     write_spec(Path("welsh.toml"))
-    with ada.running("--run", "welsh.toml", "--base", "base", *MEMBER, "--private", "--wait-for", "2"):
+    with ada.running("--run", "welsh.toml", "--base", "base", *MEMBER, "--wait-for", "2"):
         await until([ada], lambda _: True, seconds=2 * WAIT_S_MAX)
         with bo.running(output("invite", "--home", "ada")["invite"], *MEMBER, verb="join"):
             before, _ = await until(both, merged_together)

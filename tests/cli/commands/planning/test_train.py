@@ -344,7 +344,6 @@ def test_one_byte_flag_writes_a_run_with_adapters(tmp_path: Path, capfd: pytest.
     assert spec.train.steps == 50
     assert "[optimizer]" not in file.read_text()
     assert f"at most {spec.one_byte.probes} one-byte probes" in output
-    assert "--private" in output
     for flags in ([], [*model, "--public"], [*model, "--patience", "5"]):
         assert main(["train", "new", str(tmp_path / "other.toml"), "--one-byte", *flags]) == ExitCode.USAGE
     assert main(["run", *model, "--forward-only", "--home", str(tmp_path / "home")]) == ExitCode.USAGE
