@@ -32,6 +32,7 @@ def test_build_adds_the_kernels(
     backend: ModuleType, hook: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def build_pure(folder: str, *_: object) -> str:
+        Path(folder).mkdir(exist_ok=True)
         with ZipFile(Path(folder, "gossamer-1-py3-none-any.whl"), "w") as wheel:
             wheel.writestr("gossamer-1.dist-info/WHEEL", "Root-Is-Purelib: true\nTag: py3-none-any\n")
             wheel.writestr("gossamer-1.dist-info/RECORD", "")

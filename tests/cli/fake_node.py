@@ -11,6 +11,7 @@ import trio
 from msgspec.structs import replace
 
 from gossamer.common.errors import GossamerError
+from gossamer.gossip.address_ranges import widest_scope
 from gossamer.node.daemon.control.socket import (
     Evaluate,
     Handler,
@@ -244,6 +245,7 @@ class FakeNode:
         return {
             "invite": f"gossamer:join/1/abc?peer={self.address}/p2p/X&check=00",
             "secret": self.status.private,
+            "audience": widest_scope(self.address.split("/p2p/X&peer=")),
             "expires_unix_s": None if params.expires_s is None else 1_900_000_000,
         }
 

@@ -50,5 +50,5 @@ def test_every_protocol_is_described():
     names = {
         value for module in MODULES for name, value in vars(module).items() if name.endswith("_PROTOCOL")
     }
-    assert len(names) == 20
+    assert len(names) == 21
     assert all(f"`{name}`" in document for name in names)

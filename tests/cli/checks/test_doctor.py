@@ -149,7 +149,7 @@ def _home_is_a_file(home: Home) -> None:
         (_open_key, "key", "mode 0640", "chmod 600"),
         (_no_key, "key", "no identity key", "gossamer init"),
         (_damaged_key, "key", "is not a PEM private key", "restore it from a backup"),
-        (_invalid_toml, "settings", "cannot read", "correct line 2"),
+        (_invalid_toml, "settings", "at line 2", "correct that place"),
         (_misspelt_setting, "settings", "unknown setting 'treads'", "did you mean threads?"),
         (_missing_data_path, "settings", "/nowhere/texts", "correct"),
         (_invalid_relay_address, "settings", "is not an address", "/ip4/192.0.2.7/tcp/4100"),

@@ -120,7 +120,7 @@ MLP = '[model]\nkind = "mlp"\ninputs = 64\nclasses = 10\n'
         ("[exchange]\nfragments = 7", "must not exceed the layers of the model (6)", "correct"),
         ("[model]\ncontext = 65536\n[train]\nbatch = 128", "tokens", "correct"),
         ("model = 3", "model = 3", "gpt, mlp"),
-        ("= 3", "not TOML", "correct line 2"),
+        ("= 3", "at line 2, column 1", "correct that place"),
         ('[data]\nsource = "STDLIB."', "data.source", "did you mean stdlib?"),
         ('[train]\nsteps = "7"', "train.steps", "steps = 7"),
     ],

@@ -75,8 +75,9 @@ def test_public_flag_changes_only_the_rules_for_strangers(tmp_path: Path, home: 
         'newcomers = "earned"',
         "replicas = 2",
         "rate = 1.13",
-        f'stewards = ["{Identity.load(home.identity_file).peer}"]',
+        "stewards = [",
     }
+    assert f'    "{Identity.load(home.identity_file).peer}",' in added
     assert set(ours.splitlines()) <= set(all_welcome.splitlines())
 
 

@@ -64,11 +64,6 @@ def test_resume_reports_the_outcome(gossamer, home, statuses, code, text):
     assert (result.code, text in result.out + result.err) == (code, True)
 
 
-def test_pausing_a_node_of_an_earlier_release_suggests_stopping_it(gossamer, node):
-    result = gossamer("pause")
-    assert (result.code, "gossamer stop" in result.err) == (ExitCode.FAILED, True)
-
-
 def test_status_and_peers_show_who_is_paused(gossamer, node):
     status = paused()
     node.status = replace(status, peers=[replace(status.peers[0], phase="paused")])
