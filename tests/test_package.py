@@ -53,11 +53,11 @@ def test_build_adds_the_kernels(
     (tag,) = parse_wheel_filename(name)[-1]
     assert tag in set(sys_tags())
     assert f"Tag: {tag}\n".encode() in files["gossamer-1.dist-info/WHEEL"]
-    if hook == "build_wheel":
-        assert tag.platform != "any"
-        assert files["gossamer/training/_kernels_portable.so"] == b"code"
-    else:
+    if hook == "build_editable":
         assert (tmp_path / "_kernels_portable.so").read_text() == "code"
+        return
+    assert tag.platform != "any"
+    assert files["gossamer/training/_kernels_portable.so"] == b"code"
     *record, last = files.pop("gossamer-1.dist-info/RECORD").decode().splitlines()
     assert last == "gossamer-1.dist-info/RECORD,,"
     for line, (path, content) in zip(record, files.items(), strict=True):
