@@ -8,7 +8,6 @@ import json
 import os
 import pty
 import re
-import shlex
 import subprocess
 import termios
 
@@ -17,6 +16,7 @@ import trio
 
 from gossamer.cli.main import main
 from gossamer.common.processes import module_command, module_environment
+from tests.process.swarm import WAIT_S_MAX
 from tests.training.tiny_models import CHATML, edit_json, save_model
 
 ROWS, COLUMNS = 24, 80
@@ -62,8 +62,9 @@ class Screen:
 
 
 async def shown_up_to(beginning, *screens):
-    while not all(shown := [screen.up_to(beginning) for screen in screens]):
-        await trio.sleep(0.1)
+    with trio.fail_after(WAIT_S_MAX):
+        while not all(shown := [screen.up_to(beginning) for screen in screens]):
+            await trio.sleep(0.1)
     return shown
 
 
@@ -78,9 +79,10 @@ async def test_run_and_join_fit_on_one_screen(tmp_path, monkeypatch):
         ada = Screen(
             stack, "ada", "run", "--model=model", "--data=chats.jsonl", "--wait-for=2", "--steps=100000"
         )
-        ((*_, label, line),) = await shown_up_to("gossamer join", ada)
+        ((*_, label, invite),) = await shown_up_to("gossamer:join", ada)
         assert label.startswith("invite ")
-        bo = Screen(stack, "bo", *shlex.split(line.replace("--data PATH", "--data chats.jsonl"))[1:])
+        assert "gossamer join - --data PATH" in label
+        bo = Screen(stack, "bo", "join", invite, "--data=chats.jsonl")
         screens = await shown_up_to("merge ", ada, bo)
 
     for lines in screens:

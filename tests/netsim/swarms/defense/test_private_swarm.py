@@ -68,11 +68,11 @@ def test_private_swarm_merges_and_excludes_strangers() -> None:
                         wall_time_s=trio.current_time,
                     )
                 )
-            # With the key from an invite, the stranger becomes a member.
+            # With the key that an invite leads to, the stranger becomes a member.
             answer = make_invite(members[0].contact, MakeInvite(), lambda: 1_000_000)
             assert answer["secret"] is True
             invite = Invite.parse(answer["invite"], now_unix_s=1_000_000)
-            assert invite.swarm_key == KEY
+            assert invite.credential == KEY.ticket(1_000_000 + 7 * 86_400)
             await world.leave(2)
             give_swarm_key(world, 2)
             joined = await world.start(2, bootstrap=0)
