@@ -12,10 +12,13 @@ from __future__ import annotations
 
 import errno
 import os
+import threading
+import weakref
 from collections.abc import Callable
 from contextlib import closing, suppress
 from functools import partial
 from pathlib import Path
+from typing import ClassVar
 
 import numpy as np
 import trio
@@ -88,8 +91,7 @@ class _Folder:
             with os.scandir(self._inside(folder)) as entries:
                 for entry in entries:
                     if entry.name.endswith(_TEMPORARY_SUFFIX):
-                        with suppress(files.FileInUse):
-                            files.delete(files.usable_path(Path(entry.path)))
+                        AtomicFile.delete_if_abandoned(files.usable_path(Path(entry.path)))
                     elif entry.is_file(follow_symlinks=False):
                         listing.append((f"{folder}/{entry.name}", entry.stat().st_size))
         except FileNotFoundError:
@@ -100,10 +102,22 @@ class _Folder:
 class AtomicFile:
     """A file written to ``temporary``, then renamed (durably, with ``sync``). All methods raise OSError."""
 
+    _open: ClassVar[weakref.WeakSet[AtomicFile]] = weakref.WeakSet()
+    _opening = threading.Lock()
+
+    @classmethod
+    def delete_if_abandoned(cls, temporary: Path) -> None:
+        """Delete the leftover of an interrupted write, but not a file that this process is still writing."""
+        with cls._opening, suppress(files.FileInUse):
+            if all(file._temporary != temporary for file in cls._open):
+                files.delete(temporary)
+
     def __init__(self, temporary: Path, *, sync: bool) -> None:
         temporary.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
         self._temporary: Path | None = temporary
-        self._descriptor = files.open_descriptor(temporary, os.O_WRONLY | os.O_CREAT | os.O_TRUNC)
+        with self._opening:
+            self._descriptor = files.open_descriptor(temporary, os.O_WRONLY | os.O_CREAT | os.O_TRUNC)
+            self._open.add(self)
         self._sync = sync
         self._direct = sync and bool(files.DIRECT_WRITES)
         self._size = 0
@@ -174,9 +188,10 @@ class AtomicFile:
         try:
             self._close_descriptor()
         finally:
-            if self._temporary is not None:
+            temporary, self._temporary = self._temporary, None
+            if temporary is not None:
                 with suppress(files.FileInUse):  # The next listing deletes it.
-                    files.delete(self._temporary)
+                    files.delete(temporary)
 
 
 def _read_range(path: Path, start: int, size: int) -> bytes:

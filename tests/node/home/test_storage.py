@@ -6,6 +6,7 @@ import fcntl
 import os
 import random
 from collections.abc import Iterator
+from contextlib import closing
 from itertools import cycle
 from pathlib import Path
 from types import SimpleNamespace
@@ -19,7 +20,7 @@ from trio.testing import MockClock
 from gossamer.common.size_policy import SizePolicy
 from gossamer.netsim.world.disk import SimDisk
 from gossamer.node.estimates.write_budget import WriteBudget
-from gossamer.node.home.disk import LocalDisk
+from gossamer.node.home.disk import AtomicFile, LocalDisk
 from gossamer.node.state.account import Account
 from gossamer.node.state.checkpoints import FOLDER, Checkpoints
 from gossamer.node.state.persistent_state import PATH, STATE_FILE, NodeState, begin_incarnation
@@ -318,3 +319,12 @@ async def test_every_bit_flip_in_the_state_is_detected() -> None:
         assert await begin_incarnation(disk, wall_time_s=1000.0) == NodeState(incarnation=1001), bytes(
             corrupted
         )
+
+
+async def test_a_listing_deletes_only_abandoned_writes(tmp_path):
+    with closing(AtomicFile(tmp_path / "merges" / "promise.part", sync=True)) as file:
+        (tmp_path / "merges" / "abandoned.part").write_bytes(b"old")
+        file.append(b"new")
+        assert await LocalDisk(tmp_path).list("merges") == []
+        file.rename_to(tmp_path / "merges" / "promise")
+    assert {path.name: path.read_bytes() for path in (tmp_path / "merges").iterdir()} == {"promise": b"new"}

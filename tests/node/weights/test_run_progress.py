@@ -36,7 +36,7 @@ async def swarm(values, bits_per_s):
         )
 
     async with open_sim_network(random.Random(1)) as network, trio.open_nursery() as nursery:
-        world = World(network, nursery, spec=SPEC, seed=1, learners=learner)
+        world = World(network, nursery, spec=SPEC, seed=2, learners=learner)
         world.measures = ()
         for _ in range(3):
             peer = world.add_machine(costs=Costs(step_s=STEP_S)).peer

@@ -228,7 +228,7 @@ def test_members_that_were_away_are_not_missed_in_an_interrupted_merge(log_entri
         assert len(head(nodes[0]).contributors) == 3
         assert not [entry for entry in log_entries if entry["event"] == "objected to a merge"]
 
-    run(script)
+    run(script, seed=2)  # With some seeds, the interrupted merge is replaced by one of all four.
 
 
 def test_member_with_a_full_disk_is_not_missed(log_entries):
