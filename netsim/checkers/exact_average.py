@@ -87,7 +87,7 @@ class ExactAverage(BaseChecker):
             weights = trainer.observe() if pending.values is None else pending.values
             if not new or weights is None:
                 return None
-            state = host.live.base.state
+            state = host.live.base.state or base  # A damaged disk may have lost the merge behind the weights.
 
             def encoded(inputs: list[Data]) -> None:
                 for partition, data in zip(moved, inputs, strict=True):

@@ -49,3 +49,12 @@ def test_an_offer_that_only_another_branch_has_merged_is_at_worst_repeated(seed)
     """The member has kept those steps as unmerged, and no longer has the slot when the branches are combined."""
     others = [each for each in run_latest(seed) if not each.what.startswith("has lost 0 steps and repeated")]
     assert others == []
+
+
+def test_a_member_whose_only_merge_is_damaged_offers_its_weights_to_the_first_round():
+    assert run_latest(170057) == []
+
+
+@pytest.mark.system
+def test_the_count_of_dropped_steps_is_at_worst_one_short():
+    assert {each.what for each in run_latest(170055)} <= {"reports 13 dropped steps, but has lost 14"}
