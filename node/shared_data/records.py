@@ -9,6 +9,7 @@ import errno
 import shutil
 import tempfile
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing, contextmanager
 from dataclasses import dataclass
 from pathlib import Path
@@ -90,8 +91,8 @@ class RecordWriter:
     ) -> Listing:
         streams: dict[tuple[Split, str], BinaryIO] = {}
         size, progress = 0, ReadProgress(PREPARING)
-        with ExitStack() as stack:
-            trimmer = None
+        with ExitStack() as stack, ThreadPoolExecutor(1) as writer:
+            trimmer, writing = None, writer.submit(int)
             for batch in originals.batches(self.runs_folder, report):
                 content.add(batch)
                 lines = batch.lines
@@ -99,12 +100,15 @@ class RecordWriter:
                     lines = list(map(line_of, trimmer.trim(batch.documents, report)))
                 if lines and (key := (batch.split, batch.suffix)) not in streams:
                     streams[key] = stack.enter_context((folder / "".join(key)).open("wb"))
-                written = sum(streams[key].write(line) for line in lines)
-                progress.add(written)
-                size += written
+                if data := b"".join(lines):  # It is written while the next batch is read.
+                    writing.result()
+                    writing = writer.submit(streams[key].write, data)
+                progress.add(len(data))
+                size += len(data)
                 if expected and size > expected.size_bytes:
                     raise _other_records()
                 check_shareable(size)
+            writing.result()
             if trimmer:
                 trimmer.finish()
         if not any(split == "train" for split, _ in streams):
