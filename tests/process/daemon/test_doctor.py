@@ -145,6 +145,7 @@ async def test_doctor_checks_a_running_swarm(home: Home, tmp_path: Path) -> None
             run=bytes.fromhex(status.run_id),
             bootstrap=[status.addresses[0]],
             now_unix_s=datetime.now(UTC).timestamp() - DAY_S,
+            swarm_key=(await context_of(newcomer, invite)).swarm_key,
         )
         _, clock = await run_checks(subject, {"peers": registry.CHECKS["peers"]})
         assert (clock.level, "24.0 hours behind 1 of 1 members" in clock.found) == ("fail", True), clock
@@ -156,6 +157,7 @@ async def test_doctor_checks_a_running_swarm(home: Home, tmp_path: Path) -> None
             run=bytes(32),
             bootstrap=[status.addresses[0]],
             now_unix_s=datetime.now(UTC).timestamp(),
+            swarm_key=subject.swarm_key,
         )
         peers, _ = await run_checks(stranger, {"peers": registry.CHECKS["peers"]})
         assert (peers.level, "0 of 1 answered" in peers.found) == ("fail", True)
