@@ -84,7 +84,7 @@ def run(
     if parent is not None:
         exit_with_parent(parent)
     new_run.check_without_spec(spec)
-    first, others = mixed_data(common, new_run.data, new_run.mix)
+    first, others = mixed_data(new_run.data, new_run.mix)
     request = launch.request_of(
         common,
         flags,
@@ -130,6 +130,6 @@ def join(
     from gossamer.cli.commands import launch
 
     request = launch.request_of(
-        common, flags, single_data(common, data), "program" if for_program else "join", epsilon=epsilon
+        common, flags, single_data(data), "program" if for_program else "join", epsilon=epsilon
     )
     launch.join(common, request, invite, source, yes=yes, wait=wait)

@@ -68,7 +68,7 @@ def new(
     """
     config = flags.load(common)
     model = new_run.model
-    data, others = mixed_data(common, [*map(parse_path, new_run.data or ())], new_run.mix)
+    data, others = mixed_data([*map(parse_path, new_run.data or ())], new_run.mix)
     # The setting may name data for other runs, so it is never shared, and does not replace the built-in example.
     if data is None and model is not None and not new_run.share_data:
         data = configured_data(config)
@@ -170,7 +170,7 @@ def continue_last(
     from gossamer.node.runs.stored_run import StoredRun
 
     check_not_exists(file)
-    home, data = common.home, single_data(common, paths)
+    home, data = common.home, single_data(paths)
     past = past_run(home, home.last_run()) if run is None else find_run(home, run)
     if past is not None and data is None and not share_data:
         data, earlier_columns = remembered_data(home, past)

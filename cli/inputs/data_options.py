@@ -11,7 +11,7 @@ from typing import Annotated, TypeVar
 
 import typer
 
-from gossamer.cli.common import CommandContext, parse_path
+from gossamer.cli.common import parse_path
 from gossamer.node.planning.request import DataUsage, Mix
 from gossamer.training.data.parsing.columns import COLUMNS_HELP, NO_COLUMNS, Columns
 from gossamer.training.spec.sections import (
@@ -47,7 +47,7 @@ SHARE_DATA_HELP = (
 )
 
 
-def single_data(common: CommandContext, given: Sequence[T] | None) -> T | None:
+def single_data(given: Sequence[T] | None) -> T | None:
     """Return the only ``--data``. Raises BadParameter if there are more."""
     if given and len(given) > 1:
         raise typer.BadParameter(
@@ -57,10 +57,10 @@ def single_data(common: CommandContext, given: Sequence[T] | None) -> T | None:
     return given[0] if given else None
 
 
-def mixed_data(common: CommandContext, given: Sequence[T] | None, mix: str | None) -> tuple[T | None, Mix]:
+def mixed_data(given: Sequence[T] | None, mix: str | None) -> tuple[T | None, Mix]:
     """Return the first source and the others. Raises BadParameter."""
     if mix is None:
-        return single_data(common, given), Mix()
+        return single_data(given), Mix()
     try:
         weights = [float(word.strip().removesuffix("%")) for word in re.split("[,:/]", mix)]
     except ValueError:

@@ -79,7 +79,7 @@ def _request(common: CommandContext, options: UpOptions, new_run: NewRunOptions)
     new_run.check_without_spec(options.run)
     if new_run.model is not None and options.base is not None:
         raise typer.BadParameter("--model cannot be combined with --base")
-    data, mix = mixed_data(common, [*map(parse_path, new_run.data or ())], new_run.mix)
+    data, mix = mixed_data([*map(parse_path, new_run.data or ())], new_run.mix)
     request = new_run.request(data, mix, public=options.public, starts_here=True)
     unused = [flag for flag in saved_specs.given_options(request) if flag not in SPEC_OVERRIDES]
     if options.run is not None and unused:

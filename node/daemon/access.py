@@ -64,7 +64,7 @@ def check_may_be_listed(spec: RunSpec, config: NodeConfig) -> None:
     if config.public and spec.one_byte:
         raise ConfigError(
             f"--public is refused, because {spec.name} is a one-byte run",
-            why="nobody can check a probe, so any visitor could spoil the model",
+            why="probes cannot be verified, so any visitor could spoil the model",
             fix=unlisted,
         )
     if config.public and not is_for_strangers(spec):

@@ -148,7 +148,7 @@ class DataSource:
     async def _obtain_listing(self) -> bytes:
         if (data := self._waiting_listing()) is not None:
             return data
-        # The hub's files may be large, so they wait until the user has been told the costs.
+        # The hub's files may be large, so they wait until the costs have been shown.
         if not (self.shared.name and self.providers.has_peers):
             await self._write_records()
         if self._waiting_listing() is None and self.providers.has_peers:

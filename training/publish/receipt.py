@@ -1,4 +1,4 @@
-"""Decides which files an export may replace: those that an export of the same run wrote, and nobody has changed.
+"""Decides which files an export may replace: the unchanged ones that an export of the same run wrote.
 
 Each export leaves a hidden receipt with its run and the hashes of its files. A receipt is written before the files
 move in, and keeps the hashes of those that they replace, so an interrupted export can be repeated.

@@ -67,7 +67,7 @@ class Member:
 
 
 def share(gossamer, home, base, paths, *options) -> Member:
-    """Found a run, and return a friend in the home ``friend`` who has downloaded its data."""
+    """Found a run, and return a member in the home ``friend``, with its data downloaded."""
     done = gossamer(*NEW, f"--model={base}", *(f"--data={path}" for path in paths), *options)
     assert done.code == ExitCode.OK, done.err
     spec = trio.run(spec_based_on, load_run_spec(Path("run.toml")), base)
