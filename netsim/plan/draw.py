@@ -23,7 +23,7 @@ from gossamer.netsim.scenario import Fault, Range, Scenario
 from gossamer.netsim.world.attackers import ATTACKERS
 from gossamer.netsim.world.links import LinkModel
 from gossamer.training.spec.recipe_rules import RecipeNumber, rules_of
-from gossamer.training.spec.recommended import recipe_defaults
+from gossamer.training.spec.recommended import defaults_for
 from gossamer.training.spec.sections import Init, MergeSpec, NesterovSpec, OuterSpec
 
 
@@ -92,7 +92,7 @@ class SeedPlan:
         outer = self.outer or scenario.run.outer
         adapts = isinstance(outer, NesterovSpec) and outer.variance_correction == "momentum"
         if adapts and self.recipe and not rules_of(self.recipe).has_adaptive_momentum:
-            return msgspec.convert(recipe_defaults({"recipe": self.recipe})["outer"], NesterovSpec)
+            return msgspec.convert(defaults_for({"recipe": self.recipe})["outer"], NesterovSpec)
         return outer
 
     def summary(self) -> dict[str, Any]:

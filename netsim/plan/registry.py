@@ -19,7 +19,7 @@ from msgspec.structs import replace
 from gossamer.common.errors import GossamerError
 from gossamer.common.schema_errors import explain, fields_of, nearest, with_default_kinds
 from gossamer.netsim.scenario import Scenario
-from gossamer.training.spec.recommended import Table, recipe_defaults, with_recipe
+from gossamer.training.spec.recommended import Table, defaults_for, with_defaults
 
 SCENARIO_BYTES_MAX = 256 << 10
 
@@ -143,7 +143,7 @@ def _folder() -> Path:
 
 def _to_scenario(data: dict[str, Any], origin: str) -> Scenario:
     if isinstance(run := data.get("run"), dict):
-        data = data | {"run": with_recipe(run)}
+        data = data | {"run": with_defaults(run, defaults_for(run))}
     data = with_default_kinds(data, Scenario)
     try:
         return msgspec.convert(data, Scenario)
@@ -234,7 +234,7 @@ def _without_defaults(value: Any) -> Any:
 def _relative_to_recipe(short: Table, full: Table) -> Table:
     """Return the run ``short`` with exactly those keys of its recipe that have other values in ``full``."""
     run = dict(short)
-    for name, defaults in recipe_defaults(full).items():
+    for name, defaults in defaults_for(full).items():
         if not isinstance(defaults, dict):
             run[name] = full[name]
             continue

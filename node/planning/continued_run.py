@@ -42,7 +42,6 @@ from gossamer.training.spec.adapter_pretraining import with_tuning_steps
 from gossamer.training.spec.earlier import EarlierSpec
 from gossamer.training.spec.models import HuggingFaceSpec
 from gossamer.training.spec.pretraining import is_pretraining
-from gossamer.training.spec.recipe_rules import LATEST, rules_of
 from gossamer.training.spec.run_spec import RunSpec, needs_program
 from gossamer.training.spec.sections import JsonlDataSpec, StdlibDataSpec, TextDataSpec, with_learning_rate
 from gossamer.training.tokens.run_rules import may_shard, with_run_rules
@@ -102,13 +101,12 @@ def plan_continued_run(
         return _plan_private(home, past, with_earlier(past.spec, trained), request, config, doing)
     keeps_data = past.spec.shared_data is not None and request.data is None
     has_same_data = keeps_data or _is_own_data_of(home, past, request.data)
-    earlier = _with_reader(with_rate_in_force(past), has_same_data=has_same_data)
+    earlier = with_rate_in_force(past)
     to_share = DataToShare.of(request.data) if request.share_data and not keeps_data else None
     if keeps_data:
         spec, location = defaults.for_new_run(earlier), _shared_data(home, past)
     else:
         spec, location = _with_new_data(earlier, to_share, request, config)
-    spec = _with_split_of(past.spec, spec, location, will_share=to_share is not None)
     model, context = find_local_model(past.spec, home.run_folder(past.id) / FOLDER), None
     warnings = []
     if model is not None:
@@ -189,31 +187,6 @@ def _has_same_sequences(earlier: RunSpec, spec: RunSpec) -> bool:
     return not spec.one_byte and reading(earlier) == reading(spec)
 
 
-def _with_reader(spec: RunSpec, *, has_same_data: bool) -> RunSpec:
-    """Keep the recipe's reader for the same data, which the latest one might divide into other texts."""
-    if not isinstance(spec.data, TextDataSpec | JsonlDataSpec):
-        return spec
-    recipe = spec.data.split_recipe or spec.recipe
-    rules = rules_of(recipe)
-    has_latest_reader = rules.reader == rules_of(LATEST).reader
-    if has_latest_reader or not rules.has_unified_reader:  # For the latter, see ``_with_split_of``.
-        return spec
-    return replace(spec, data=replace(spec.data, split_recipe=recipe if has_same_data else UNSET))
-
-
-def _with_split_of(
-    earlier: RunSpec, spec: RunSpec, location: DataLocation, *, will_share: bool = False
-) -> RunSpec:
-    """Where members have no notes of their held-out records, only the same rule selects them again."""
-    has_notes = may_shard(earlier) and not (
-        earlier.shared_data or spec.shared_data or will_share or location.remote
-    )
-    has_same_rule = earlier.rules.has_unified_reader == spec.rules.has_unified_reader
-    if has_notes or has_same_rule or not isinstance(spec.data, TextDataSpec | JsonlDataSpec):
-        return spec
-    return replace(spec, data=replace(spec.data, split_recipe=earlier.recipe or 2))
-
-
 def _as_fine_tune(spec: RunSpec, earlier: str, data: DataSummary, request: RunRequest) -> RunSpec:
     """Return a pretraining ``spec`` with settings for conversations. Raises GossamerError unless it has adapters."""
     if spec.lora:
@@ -249,7 +222,6 @@ def plan_remaining_run(
         if spec.shared_data
         else locate_data(request.data or config.data_path, config)
     )
-    spec = _with_split_of(past.spec, spec, location)
     model = find_local_model(spec, home.run_folder(past.id) / FOLDER)
     return RunPlan(plan_length(spec, request.length, location, model, config, doing=doing))
 

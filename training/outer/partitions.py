@@ -18,8 +18,6 @@ from gossamer.training.layout import ParameterLayout, TensorSpan
 
 PARTITIONS_MAX = 8
 """The most members that sum in parallel. Each partition adds one reference per contributor to the merge record."""
-LARGE_PARTITIONS_MAX = 16
-"""The same limit for a model that has fine partitions."""
 PARTITIONS_STREAMED_MAX = 48
 """Limit across streamed fragments. The first and last merges cover all partitions, and a message
 that lists them for 1,000 contributors must fit in ``merge_frame_bytes_max``.
@@ -61,17 +59,17 @@ class Partitions:
         streaming: bool,
         shards: int = 1,
         states: bool = False,
-        finer: bool = False,
+        large_max: int = PARTITIONS_MAX,
         scale: Scale = UNSCALED,
     ) -> Partitions:
         """Partition ``layout``. Each shard gets enough partitions to share the work, and buffers get their own.
 
         With ``states``, merge results hold both global weights and momentum, which limits the partition size.
-        With ``finer``, a large model gets more partitions. ``scale`` gives a simulated learner as many partitions
+        A large model gets up to ``large_max`` partitions. ``scale`` gives a simulated learner as many partitions
         as its model.
         """
-        is_fine = finer and SizePolicy.of(layout.total, scale).has_fine_partitions
-        total_max = LARGE_PARTITIONS_MAX if is_fine else PARTITIONS_MAX
+        is_fine = SizePolicy.of(layout.total, scale).has_fine_partitions
+        total_max = large_max if is_fine else PARTITIONS_MAX
         sections = list(layout.bounds[:-1] if layout.has_buffers else layout.bounds)
         if shards > 1:
             sections = [0, *_even_ends(0, sections[-1], min(shards, sections[-1]), scale)]

@@ -248,7 +248,7 @@ def merge_partitions(layout: ParameterLayout, spec: RunSpec, scale: Scale = UNSC
         streaming=is_streaming(spec.outer),
         shards=spec.model_shards,
         states=states,
-        finer=spec.rules.has_fine_partitions,
+        large_max=spec.large_partitions_max,
         scale=scale,
     )
 

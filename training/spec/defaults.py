@@ -11,7 +11,7 @@ from msgspec.structs import replace
 
 from gossamer.training.spec.models import CustomSpec, HuggingFaceSpec, LoraSpec, MlpSpec
 from gossamer.training.spec.recipe_rules import LATEST
-from gossamer.training.spec.recommended import MERGE_STEPS_MIN, TUNING_OUTER, recipe_defaults, with_defaults
+from gossamer.training.spec.recommended import MERGE_STEPS_MIN, TUNING_OUTER, defaults_for, with_defaults
 from gossamer.training.spec.run_spec import OPEN_ENDED, RunSpec, spec_from_fields
 from gossamer.training.spec.sections import AdamWSpec, NesterovSpec, WhitenedSpec
 
@@ -74,7 +74,7 @@ def for_new_run(spec: RunSpec) -> RunSpec:
         fields["outer"].setdefault("variance_correction", False)
     switched_off = {
         name: {key: False if value is True else value for key, value in section.items()}
-        for name, section in recipe_defaults(fields).items()
+        for name, section in defaults_for(fields).items()
         if isinstance(section, dict)
     }
     return spec_from_fields(with_defaults(fields, switched_off), origin=f"called {spec.name}")
@@ -84,7 +84,7 @@ def for_strangers(spec: RunSpec, stewards: Sequence[str] = ()) -> RunSpec:
     """Return ``spec`` with the rules for a run that anyone can join. Without ``stewards``, its members vote."""
     if isinstance(spec.optimizer, WhitenedSpec):
         # Whitened updates are nearly orthogonal, so their directions do not reveal a member that reverses its own.
-        defaults = recipe_defaults(msgspec.to_builtins(replace(spec, optimizer=AdamWSpec())))
+        defaults = defaults_for(msgspec.to_builtins(replace(spec, optimizer=AdamWSpec())))
         chosen = {key: getattr(spec.optimizer, key) for key in ("learning_rate", "warmup_steps")}
         spec = replace(spec, optimizer=msgspec.convert(defaults["optimizer"] | chosen, AdamWSpec))
     outer = spec.outer

@@ -1,7 +1,7 @@
-"""The defaults that a recipe selects for the keys that a spec file omits.
+"""The defaults of the keys whose best value depends on the kind of run.
 
 They are filled in when the file is parsed, so a ``RunSpec`` and its canonical bytes always hold every value. They are
-part of run ids: once a recipe has been released, other values need a new number.
+part of run ids, so a changed value gives the same file another run.
 
 Language models use DiLoCo (arXiv 2311.08105): all members start from the same weights, train locally, and average
 their pseudo-gradients as often as their connections allow. Learning rates are those of a single machine, because the
@@ -12,8 +12,6 @@ from __future__ import annotations
 
 import math
 from typing import Any, TypeAlias
-
-from gossamer.training.spec.recipe_rules import LATEST, rules_of
 
 Table: TypeAlias = dict[str, Any]
 
@@ -39,7 +37,7 @@ _OUTER: Table = {
     "variance_correction": True,
 }
 
-# Outside fine-tuning, the lengthened step overshoots in large swarms. From recipe 3, momentum lengthens it instead.
+# Outside fine-tuning, the lengthened step overshoots in large swarms. Momentum lengthens it instead.
 _STABLE_OUTER: Table = _OUTER | {"momentum": 0.9, "variance_correction": "momentum"}
 
 _DILOCO: Table = {
@@ -156,15 +154,8 @@ def _shards(fields: Table) -> int:
     return 1
 
 
-def with_recipe(fields: Table) -> Table:
-    """Return the parsed TOML of a spec, with the defaults of its recipe filled in."""
-    has_defaults = rules_of(fields.get("recipe")).fills_defaults
-    return with_defaults(fields, recipe_defaults(fields)) if has_defaults else fields
-
-
-def recipe_defaults(fields: Table) -> Table:
+def defaults_for(fields: Table) -> Table:
     """Return the defaults for the kind of run that ``fields`` describes. The fields need not be valid."""
-    rules = rules_of(fields.get("recipe", LATEST))
     match fields:
         case {"one_byte": _, "model": {"lora": _}}:
             defaults = _ONE_BYTE_ADAPTERS
@@ -175,29 +166,22 @@ def recipe_defaults(fields: Table) -> Table:
         case {"model": {"from_scratch": True}, "outer": {"shards": _}}:
             defaults = SHARDED_PRETRAINING
         case {"model": {"from_scratch": True}}:
-            defaults = PRETRAINING if rules.has_model_shards else _WITH_MOMENTUM
+            defaults = PRETRAINING
         case {"model": {"kind": "huggingface"} as model}:
             defaults = _fine_tuning(has_adapters="lora" in model)
-            if "lora" in model and rules.has_whitening and not _asks_for_adamw(fields):
+            if "lora" in model and not _asks_for_adamw(fields):
                 defaults |= {"optimizer": {"kind": "whitened"}}
         case {"model": {"kind": "custom"}}:
-            defaults = _DILOCO | {"outer": _STABLE_OUTER if rules.has_adaptive_momentum else _OUTER}
+            defaults = _DILOCO | {"outer": _STABLE_OUTER}
         case {"model": {"kind": "mlp"}}:
             defaults = _CLASSIFIER
         case {"outer": {"variance_correction": bool()}}:
             defaults = _FROM_SCRATCH
-        case _ if not rules.has_adaptive_momentum:
-            defaults = _FROM_SCRATCH
         case _:
             defaults = _WITH_MOMENTUM
     match fields:
-        case {"train": {"steps": int(steps)}} if (
-            rules.fits_merges_to_length and steps > 0 and "schedule" in defaults
-        ):
+        case {"train": {"steps": int(steps)}} if steps > 0 and "schedule" in defaults:
             defaults = defaults | {"exchange": {"every_steps": merge_steps(steps, _shards(fields))}}
-    match fields:
-        case {"data": {"source": "text" | "jsonl"}}:
-            return with_defaults(defaults, {"data": {"reader": 2}})
     return defaults
 
 

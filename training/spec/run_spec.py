@@ -8,8 +8,9 @@ local file, but the caller must compare ``run_id`` to verify that they belong to
 from __future__ import annotations
 
 import math
+from functools import cached_property
 from pathlib import Path
-from typing import Annotated
+from typing import Annotated, ClassVar, Final
 
 import msgspec
 import tomli_w
@@ -32,16 +33,8 @@ from gossamer.training.spec.models import (
     Section,
 )
 from gossamer.training.spec.privacy import PRIVATE_STEPS_MAX, PrivacySpec
-from gossamer.training.spec.recipe_rules import (
-    LATEST,
-    Feature,
-    RecipeNumber,
-    RecipeRules,
-    check_features,
-    is_from_later_release,
-    rules_of,
-)
-from gossamer.training.spec.recommended import Table, with_recipe
+from gossamer.training.spec.recipe_rules import RULES_BY_RECIPE, RecipeRules
+from gossamer.training.spec.recommended import Table, defaults_for, with_defaults
 from gossamer.training.spec.sections import (
     STEWARDS_MAX,
     AdamWSpec,
@@ -64,7 +57,6 @@ from gossamer.training.spec.sections import (
     TextDataSpec,
     TrainSpec,
     WhitenedSpec,
-    decay_share_of,
 )
 from gossamer.training.spec.shared_data import (
     EXTRA_READING_POWER,
@@ -78,6 +70,9 @@ from gossamer.training.spec.step_plan import StepPlan
 
 FORMAT = 4
 """Version of the canonical form. It is part of the run id, and other versions are rejected."""
+
+RECIPE: Final = 6
+"""The number of the rules on which the members of a run must agree. CONTRIBUTING.md says when to raise it."""
 
 SPEC_BYTES_MAX = 64 << 10
 """Size limit of a spec, both as TOML and as canonical bytes."""
@@ -102,17 +97,15 @@ class SpecError(GossamerError):
     """The run spec is invalid. The message names the file, the key, the problem and the allowed values."""
 
 
-class RunSpec(Section, frozen=True):
+class RunSpec(Section, frozen=True, dict=True):
     """Everything that the members of a run must agree on. The hash of the spec identifies the run, so
     changing any value starts a different run, and nodes with different specs never train together.
     """
 
     name: Annotated[str, Meta(pattern=rf"^{NAME_PATTERN}\Z")]
     """The name of the run, shown in status output and swarm listings."""
-    recipe: RecipeNumber | UnsetType = UNSET
-    """Selects the defaults of omitted keys, the rules for reading data, and the wire format. Use `6`, as generated
-    specs do; all members then need Gossamer 0.6 or later. docs/COMPATIBILITY.md describes the earlier recipes.
-    """
+    recipe: Annotated[int, Meta(ge=1)] = RECIPE
+    """The number of the rules by which members read their data and merge. A new run always gets the latest."""
     seed: Annotated[int, Meta(ge=0, le=2**53)] = 0
     """Random seed for the initial weights and the order of batches."""
     init: Init = "per-peer"
@@ -158,10 +151,12 @@ class RunSpec(Section, frozen=True):
     earlier: EarlierSpec | UnsetType = UNSET
     """Only a continued run has this section."""
 
+    is_closed: ClassVar[bool] = False
+    """True for a stored run of an earlier recipe, which can only be read (``node.migrate``)."""
+
     def __post_init__(self) -> None:
         if isinstance(self.model, MlpSpec) != isinstance(self.data, NpzDataSpec):
             raise ValueError("model.kind = mlp and data.source = npz require each other: set both or neither")
-        check_features(self._features(), self.recipe_number)
         if self.is_custom:
             self._check_custom()
         elif isinstance(self.one_byte, OneByteSpec):
@@ -207,19 +202,31 @@ class RunSpec(Section, frozen=True):
                     f"train.batch times the widest layer must not exceed {ACTIVATIONS_PER_STEP_MAX:,} activations"
                 )
 
-    @property
-    def recipe_number(self) -> int:
-        return self.recipe or 1
+    @cached_property
+    def stored_bytes(self) -> bytes:
+        return cbor.encode(_Versioned(format=FORMAT, spec=self))
 
     @property
     def rules(self) -> RecipeRules:
-        return rules_of(self.recipe)
+        return RULES_BY_RECIPE[RECIPE]
+
+    @property
+    def recipe_number(self) -> int:
+        return self.recipe
 
     @property
     def combines_branches(self) -> bool:
-        return self.rules.decides_forks_by_heads or (
-            self.rules.combines_branches and not self.merge.newcomers
-        )
+        return True
+
+    @property
+    def large_partitions_max(self) -> int:
+        """The most members that sum a large model in parallel."""
+        return 16
+
+    @property
+    def even_merge_points(self) -> int:
+        """The number of merge points of the presets ``every`` and ``adaptive``."""
+        return max(1, round(self.train.steps / self.exchange.every_steps))
 
     @property
     def distrusts_branches(self) -> bool:
@@ -231,7 +238,7 @@ class RunSpec(Section, frozen=True):
         """False where only the averaging weights limit a member's influence, or no correction sets the length."""
         is_corrected = isinstance(self.outer, NesterovSpec) and bool(self.outer.variance_correction)
         is_judged = self.merge.robust is True and self.merge.newcomers != "light"
-        return self.rules.counts_steps_equally and is_corrected and is_judged
+        return is_corrected and is_judged
 
     @property
     def model_shards(self) -> int:
@@ -244,12 +251,12 @@ class RunSpec(Section, frozen=True):
 
     @property
     def has_deadlines(self) -> bool:
-        return self.coordinates_probes or (self.rules.has_deadlines and self.schedule.preset == "adaptive")
+        return self.coordinates_probes or self.schedule.preset == "adaptive"
 
     @property
     def coordinates_probes(self) -> bool:
         """True for a one-byte run whose members can share data and agree on its end."""
-        return bool(self.one_byte and self.lora and self.rules.coordinates_probes)
+        return bool(self.one_byte and self.lora)
 
     @property
     def adapts_momentum(self) -> bool:
@@ -276,7 +283,7 @@ class RunSpec(Section, frozen=True):
         """False if a merged state holds only the weights, because no outer optimizer would use its momentum."""
         if self.one_byte or not isinstance(self.outer, NesterovSpec):
             return False
-        return self.outer.momentum > 0 or not self.rules.omits_unused_momentum
+        return self.outer.momentum > 0
 
     @property
     def is_from_scratch(self) -> bool:
@@ -338,32 +345,6 @@ class RunSpec(Section, frozen=True):
         return (
             isinstance(self.optimizer, AdamWSpec | WhitenedSpec) and self.optimizer.scale_with_weights is True
         )
-
-    def _features(self) -> list[Feature]:
-        """Return everything that recipes after the first have added to specs."""
-        shared, lora, one_byte = self.shared_data, self.lora, self.one_byte
-        return [
-            Feature("data.shared", 2, bool(shared)),
-            Feature("train.slowdown_max", 2, bool(self.train.slowdown_max)),
-            Feature("one-byte mode with adapters", 2, bool(one_byte and lora)),
-            Feature("shared data that is streamed or exceeds 16 GiB", 3, bool(shared and shared.is_large)),
-            Feature("optimizer.kind = whitened", 3, isinstance(self.optimizer, WhitenedSpec)),
-            Feature("outer.variance_correction = momentum", 3, self.adapts_momentum),
-            Feature("model.from_scratch", 4, self.is_from_scratch),
-            Feature("data.shared.swarm_epochs_max", 4, bool(shared and shared.swarm_epochs_max)),
-            Feature("data.mixed", 4, bool(self.mixed_sources)),
-            Feature("model.size", 5, isinstance(self.model, HuggingFaceSpec) and bool(self.model.size)),
-            Feature("outer.shards", 5, self.model_shards > 1),
-            Feature("outer.wire = sign", 5, self.sends_signs),
-            Feature("optimizer.decay_share", 5, bool(decay_share_of(self.optimizer))),
-            Feature("train.sampling in one-byte mode", 5, bool(one_byte and self.train.sampling)),
-            Feature("model.lora.train_rows", 6, bool(lora and lora.train_rows)),
-            Feature("data.measure_forgetting", 6, self.measures_forgetting),
-            Feature("earlier", 6, bool(self.earlier)),
-            Feature("privacy", 6, bool(self.privacy)),
-            Feature("stewards", 6, bool(self.stewards)),
-            Feature("schedule.traffic_bytes_max", 6, bool(self.schedule.traffic_bytes_max)),
-        ]
 
     def _check_data(self) -> None:
         if self.mixed_sources:
@@ -579,12 +560,14 @@ def parse_run_spec(toml: str, *, origin: str = "given as text") -> RunSpec:
 
 
 def spec_from_fields(fields: Table, *, origin: str) -> RunSpec:
-    """Return the spec with the keys in ``fields``, and its recipe's defaults for the others. Raises SpecError."""
-    if is_from_later_release(recipe := fields.get("recipe")):
-        raise _too_old(
-            f"the run spec {origin} has recipe = {recipe}, and the latest known recipe is {LATEST}"
-        )
-    fields = with_default_kinds(with_recipe(fields), RunSpec)
+    """Return the spec with the keys in ``fields``, and the defaults for the others. Raises SpecError."""
+    if isinstance(recipe := fields.get("recipe"), int) and recipe > 0:
+        if recipe > RECIPE:
+            raise _too_old(
+                f"the run spec {origin} has recipe = {recipe}, and the latest known recipe is {RECIPE}"
+            )
+        fields = fields | {"recipe": RECIPE}
+    fields = with_default_kinds(with_defaults(fields, defaults_for(fields)), RunSpec)
     try:
         return msgspec.convert(fields, RunSpec)
     except msgspec.ValidationError as error:
@@ -616,8 +599,8 @@ def check_startable(spec: RunSpec) -> None:
 
 
 def canonical_bytes(spec: RunSpec) -> bytes:
-    """Return the canonical CBOR of ``spec`` with its format version. Peers fetch and hash these bytes."""
-    return cbor.encode(_Versioned(format=FORMAT, spec=spec))
+    """Return the bytes that homes store, and that peers fetch and hash. A decoded spec keeps those that it came from."""
+    return spec.stored_bytes
 
 
 def run_id(spec: RunSpec) -> bytes:

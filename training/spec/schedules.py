@@ -58,8 +58,8 @@ class Schedule:
         if spec.is_custom:
             # Each merge record then states the swarm's step, to within ``every_steps``.
             return cls(phases, EvenPoints(steps // every_steps))
-        if spec.rules.fits_merges_to_length and spec.schedule.preset in ("every", "adaptive"):
-            return cls(phases, EvenPoints(max(1, round(steps / every_steps))))
+        if spec.schedule.preset in ("every", "adaptive"):
+            return cls(phases, EvenPoints(spec.even_merge_points))
         points: list[float] = []
         start = 0.0
         for phase in phases:

@@ -16,7 +16,6 @@ from msgspec import UNSET, Meta, UnsetType
 from msgspec.structs import replace
 
 from gossamer.training.spec.models import Section
-from gossamer.training.spec.recipe_rules import RecipeNumber
 from gossamer.training.spec.shared_data import SOURCES_MAX, MixedSourceSpec, SharedDataSpec
 
 SLOWDOWN_MAX = 10_000
@@ -53,18 +52,11 @@ class StdlibDataSpec(_TextSpec, frozen=True, kw_only=True, tag="stdlib"):
 
 
 class _OwnDataSpec(_TextSpec, frozen=True, kw_only=True):
-    reader: Literal[2] | UnsetType = UNSET
-    """With `2`, a repeated record is learned as often as it occurs, a question and its answer take precedence over
-    a `text` column, and a `text` run reads files of records as records. If it is not set, repeats count once,
-    `text` takes precedence, and a `text` run reads every file as plain text.
-    """
+    reader: Literal[2] = 2
+    """It has only this value, which is part of every run id."""
     held_out_share: Annotated[float, Meta(ge=0, le=HELD_OUT_SHARE_MAX)] | UnsetType = UNSET
     """The share of a member's data that is held out unless it has validation files; 0.1 if omitted. With
     recipe 2 or later, `held_out_bytes` limits it. With 0, everything is trained on.
-    """
-    split_recipe: RecipeNumber | UnsetType = UNSET
-    """The recipe whose rules divide the data into texts and select the held-out ones. `train continue` sets it to keep
-    those of an older run.
     """
     shared: SharedDataSpec | UnsetType = UNSET
     """Without this section, each member passes its own `--data`, which never leaves its machine."""

@@ -12,7 +12,6 @@ from gossamer.training.data.parsing.columns import Columns
 from gossamer.training.data.reading_rules import RULES_BY_VERSION
 from gossamer.training.data.splits.held_out import A_TENTH, HeldOutSize
 from gossamer.training.spec.models import HuggingFaceSpec
-from gossamer.training.spec.recipe_rules import rules_of
 from gossamer.training.spec.run_spec import RunSpec
 from gossamer.training.spec.sections import JsonlDataSpec, TextDataSpec
 from gossamer.training.spec.shared_data import SharedDataSpec
@@ -41,7 +40,7 @@ def with_source_rules(location: DataLocation, spec: RunSpec, shared: SharedDataS
     data = spec.data
     if not isinstance(data, TextDataSpec | JsonlDataSpec):
         return location
-    reading = rules_of(data.split_recipe or spec.recipe)
+    reading = spec.rules
     location = replace(
         location,
         may_shard=location.may_shard and may_shard(spec),
