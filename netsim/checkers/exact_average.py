@@ -26,7 +26,7 @@ from gossamer.netsim.checkers.contributions import (
     split_partitions,
 )
 from gossamer.netsim.world.trainer import trainer_of
-from gossamer.node.rules.recipe import Recipe
+from gossamer.node.rules.merge_rules import RunMergeRules
 from gossamer.node.weights.merging.host import Adoption
 from gossamer.node.weights.merging.values import PendingContribution
 from gossamer.node.weights.mode import WeightsNode
@@ -57,7 +57,7 @@ class ExactAverage(BaseChecker):
         """For each record, the global weights and momentum of each partition, or None if they are unknown."""
         self._sources: dict[int, dict[tuple[int, BlobRef], tuple[Values, Values]]] = {}
         """For each machine, the live and the global weights behind its latest inputs, which outlast a process."""
-        self._recipe = Recipe.of(world.spec)
+        self._rules = RunMergeRules.of(world.spec)
         self._initial: Values | None = None
         self._stages: dict[bytes, OuterStage] = {}
         """The outer optimizer's stage after each record in ``_states``."""
@@ -183,7 +183,7 @@ class ExactAverage(BaseChecker):
         if before is None and self.world.spec.merge.robust:
             return None  # The owners depend on the parent. The members that held it have checked the record.
         shape, round_ = (
-            self._recipe.shape(partitions, self.world.scale),
+            self._rules.shape(partitions, self.world.scale),
             before or MergeRound(record.run, record.parent, 0, 0, (), 0),
         )
         summed_by = owners_in(round_, record.contributors, shape)
@@ -230,7 +230,7 @@ class ExactAverage(BaseChecker):
         """Check that each result equals the parent's state after the outer optimizer applies the update."""
         assert self._updates is not None
         stage, warmup = self._stages.get(record.parent), self._updates.warmup
-        if stage is None and (warmup or self._recipe.adapts_momentum or scales_with_swarm(self.world.spec)):
+        if stage is None and (warmup or self._rules.adapts_momentum or scales_with_swarm(self.world.spec)):
             return
         passed, share = stage or OuterStage()
         ramp = min(1.0, passed / warmup) if warmup else 1.0
@@ -259,7 +259,7 @@ class ExactAverage(BaseChecker):
         self, name: bytes, record: MergeRecord, state: list[tuple[Values, Values] | None]
     ) -> None:
         self._states[name] = state
-        self._stages[name] = self._recipe.outer.stage_after(record)
+        self._stages[name] = self._rules.outer.stage_after(record)
         while len(self._states) > ROUNDS_TRACKED:
             forgotten, _ = self._states.popitem(last=False)
             del self._stages[forgotten]

@@ -139,7 +139,7 @@ def _accept_anything(node: WeightsNode) -> None:
 async def _reversed_sum(node: WeightsNode, parent: bytes, result: PartitionResult) -> PartitionResult:
     """Return a sum that is reversed and three times too long, with the result that follows from it."""
     host = node.mode.merge_host
-    if result.update is None or (updates := host.values.recipe.outer.optimizer) is None:
+    if result.update is None or (updates := host.values.rules.outer.optimizer) is None:
         return result
     data = await node.store.get(result.update)
     forged = forged_bytes(

@@ -98,7 +98,7 @@ class BranchForgers:
     def _rival_of(self, real: MergeRecord, round_: MergeRound, results: list[BlobRef]) -> MergeRecord:
         node = self._nodes[0]
         local = node.contact.local
-        recipe = node.mode.recipe
+        merge_rules = node.mode.rules
         copied = real.contributors[0]
         claim = Contribution(
             peer=local, weight=self._inflation * copied.weight, moved=copied.moved, inputs=copied.inputs
@@ -110,19 +110,21 @@ class BranchForgers:
             run=real.run,
             parent=real.parent,
             height=real.height,
-            point=recipe.points,
+            point=merge_rules.points,
             ballot=Ballot(attempt=0, proposer=local),
             contributors=contributors,
             results=results,
             moved=real.moved,
             updates=real.updates,
-            roster=rules.next_roster(round_, [local], identities, absent, recipe),
+            roster=rules.next_roster(round_, [local], identities, absent, merge_rules),
             absent=list(absent),
-            participants_total=rules.participants_after(round_, recipe.points, contributors, recipe),
-            work=rules.next_work(round_, contributors, recipe),
+            participants_total=rules.participants_after(
+                round_, merge_rules.points, contributors, merge_rules
+            ),
+            work=rules.next_work(round_, contributors, merge_rules),
             decisions=real.decisions,
         )
-        return replace(record, left_out=rules.next_left_out(record, round_, recipe))
+        return replace(record, left_out=rules.next_left_out(record, round_, merge_rules))
 
     def _with_review(self, record: MergeRecord, round_: MergeRound) -> MergeRecord:
         signer = self._nodes[0].runtime.signer

@@ -10,7 +10,7 @@ from gossamer.node.estimates.daily_costs import DailyCosts, merge_traffic, merge
 from gossamer.node.estimates.traffic_budget import MERGES_SHARE_MIN, WINDOW_S, TrafficBudget
 from gossamer.node.estimates.write_budget import WriteBudget
 from gossamer.node.home.config import UPLINK_SHARE, NodeConfig
-from gossamer.node.rules.recipe import Recipe
+from gossamer.node.rules.merge_rules import RunMergeRules
 from gossamer.training.codecs.plain import FP32
 from gossamer.training.codecs.registry import UPDATE_CODECS
 from gossamer.training.spec.run_spec import RunSpec
@@ -48,15 +48,15 @@ class Traffic:
         """Return None if the run sends no pseudo-gradients, or has no planned length."""
         if spec.is_custom or not isinstance(spec.outer, NesterovSpec):
             return None
-        recipe = Recipe.of(spec)
+        rules = RunMergeRules.of(spec)
         shards = spec.model_shards
         values = trained // shards
         shape = MergeShape(
             (FP32.size_bytes(values),) * shards,
             updates=(UPDATE_CODECS[spec.outer.wire].size_bytes(values),) * shards,
-            states=(recipe.outer.state_bytes(values),) * shards,
+            states=(rules.outer.state_bytes(values),) * shards,
             shards=tuple((shard,) for shard in range(shards)),
-            rules=recipe,
+            rules=rules,
         )
         budget = WriteBudget(config.disk_bytes_per_day_max, trained)
         budget.run_s = duration_s or 0.0

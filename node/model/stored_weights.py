@@ -26,7 +26,7 @@ from gossamer.node.curve.storage import best_of, read_best, read_curve
 from gossamer.node.model.one_byte_result import flat_adapters, stored_coordinates
 from gossamer.node.model.unmerged import far_behind
 from gossamer.node.model.weights import Provenance, WeightsKind
-from gossamer.node.rules.recipe import Recipe
+from gossamer.node.rules.merge_rules import RunMergeRules
 from gossamer.node.runs.stored_run import StoredRun
 from gossamer.node.state.checkpoints import Checkpoint, Checkpoints
 from gossamer.node.state.earlier_account import account_of
@@ -164,7 +164,7 @@ class MergeReplay:
         while before is not None and record.updates and partition not in record.moved:
             record = before.record
             before = self.chain.get(record.parent)
-        optimizer = Recipe.of(self.spec).outer.optimizer
+        optimizer = RunMergeRules.of(self.spec).outer.optimizer
         if before is None or optimizer is None or not record.updates:
             return None
         base = await self.state_after(before.record, partition, steps + 1)
@@ -173,7 +173,7 @@ class MergeReplay:
         update = record.updates[record.moved.index(partition)]
         optimizer = optimizer.for_partition(self.partitions, partition).for_update(update.size, count)
         delta = await self._read(update, lambda data: optimizer.decode(data, count))
-        stage = Recipe.of(self.spec).outer.stage_after(before.record)
+        stage = RunMergeRules.of(self.spec).outer.stage_after(before.record)
         return None if delta is None else optimizer.apply(replace(base, stage=stage), delta)
 
     async def _read(self, ref: BlobRef, decode: Callable[[Data], T | RejectedValues]) -> T | None:

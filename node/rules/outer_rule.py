@@ -4,7 +4,7 @@
     update  = the robust mean, stretched to the fastest members' length     ``averaging``
     weights = weights - nesterov(update)                                    ``optimizer``, ``stage_after``
 
-``node.rules.recipe`` chooses a run's rule. Nothing here depends on ``node.rules.earlier_outer_rule``.
+``node.rules.merge_rules`` chooses a run's rule. Nothing here depends on ``node.rules.leveled_outer_rule``.
 """
 
 from __future__ import annotations

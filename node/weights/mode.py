@@ -41,7 +41,7 @@ from gossamer.node.node import Node
 from gossamer.node.peers.heartbeat_fields import Signals
 from gossamer.node.progress.curve_recorder import AdoptedMerge, CurveRecorder
 from gossamer.node.progress.data_sharing import DataSharing
-from gossamer.node.rules.recipe import Recipe
+from gossamer.node.rules.merge_rules import RunMergeRules
 from gossamer.node.state.account import Account
 from gossamer.node.state.checkpoints import Checkpoint
 from gossamer.node.state.earlier_account import account_of
@@ -154,7 +154,7 @@ class WeightsMode:
         self._is_result_unmeasured = False
         self._overshoot = OvershootWarning(node.spec)
         runtime, spec = node.runtime, node.spec
-        self.recipe = Recipe.of(spec)
+        self.rules = RunMergeRules.of(spec)
         self.trainer = trainer
         self.evaluator = (
             Evaluator(trainer, node.options.measures) if isinstance(trainer, BuiltinHandle) else None
@@ -166,13 +166,13 @@ class WeightsMode:
         self.schedule = NodeSchedule(
             steps_total=spec.train.steps,
             # The adaptive schedule has no reason to end a slice of steps at a merge point.
-            every_steps=spec.train.steps if self.recipe.adaptive else spec.exchange.every_steps,
+            every_steps=spec.train.steps if self.rules.adaptive else spec.exchange.every_steps,
             fragments=trainer.layout.fragments,
             merge_points=schedule.merge_points,
             exchanging=schedule.exchanges,
             follows_rollbacks=bool(spec.stewards),
         )
-        self.early_stopping = EarlyStopping(node, self.schedule, self.recorder, self.recipe)
+        self.early_stopping = EarlyStopping(node, self.schedule, self.recorder, self.rules)
         self.exchanges = build_exchanges(self)
         self._build_merges(state)
         self.best_sharing = BestSharing(node, trainer, self.recorder, self.merger.chain)
@@ -205,7 +205,7 @@ class WeightsMode:
 
     def _build_merges(self, state: NodeState) -> None:
         values = MergeValues(
-            self.trainer, self.recipe, store=self.node.store, reputation=self._contact.reputation
+            self.trainer, self.rules, store=self.node.store, reputation=self._contact.reputation
         )
         chain = MergeChain(
             self.node.runtime.disk,
@@ -257,7 +257,7 @@ class WeightsMode:
             participation=self.closing,
             standby=self.standby,
             uplink=node.blob_server.uplink_bytes_per_s,
-            pusher=BlobPusher(self.node.blob_server, self.node.fetcher) if self.recipe.adaptive else None,
+            pusher=BlobPusher(self.node.blob_server, self.node.fetcher) if self.rules.adaptive else None,
         )
         self.slow_link = SlowLink(self._contact.swarm, self.merger, host, self.pace)
         self.slow_merges = SlowMerges(node, self.merger, self.pace, values.shape)
@@ -285,7 +285,7 @@ class WeightsMode:
     def _build_pace(self, shape: MergeShape) -> Pace:
         if isinstance(self.trainer, ProgramHandle):
             return OpenEndedPace(self.node, self.trainer, self.schedule, shape)
-        if self.recipe.adaptive:
+        if self.rules.adaptive:
             return AdaptivePace(self.node, self.trainer, self.schedule, shape)
         return FixedPace(self.node, self.trainer, self.schedule)
 
@@ -543,7 +543,7 @@ class WeightsMode:
         self._report_daily_costs()
         await self._add_to_curve()
         await self.branches.merged(may_combine=self.merger.combiner.needs_rival_weights)
-        if not self.has_final_merge() and (self.recipe.adaptive or isinstance(self.schedule.plan(), Train)):
+        if not self.has_final_merge() and (self.rules.adaptive or isinstance(self.schedule.plan(), Train)):
             self._tasks.start_soon(self.checkpointer.take_unless_recent)  # Do not delay the next merge.
         else:
             await self.checkpointer.take()
@@ -577,9 +577,9 @@ class WeightsMode:
             log.info("daily costs", sent=costs.sent, written=costs.written, brief=[("per day", str(costs))])
 
     def _scale_with(self, record: MergeRecord) -> None:
-        weights = self.recipe.weighting.for_scaling(record)
+        weights = self.rules.weighting.for_scaling(record)
         if scales_with_swarm(self.node.spec):
-            self.swarm_gain.merged(weights, self.trainer.step, self.recipe.outer.leading_share(record))
+            self.swarm_gain.merged(weights, self.trainer.step, self.rules.outer.leading_share(record))
         self._overshoot.merged(weights)
 
     async def _add_to_curve(self, *, is_new: bool = True) -> None:
@@ -608,7 +608,7 @@ class WeightsMode:
                 self._is_result_unmeasured = True
         else:
             self.recorder.offer(merge)
-            if self.schedule.is_final(self.recipe.points):
+            if self.schedule.is_final(self.rules.points):
                 await self.recorder.reopen()
 
     async def measure_result(self) -> bool:
@@ -673,7 +673,7 @@ class WeightsMode:
         if self.volunteering.is_stale:
             return STALE
         # If the voters hang between merges, none comes due, and newcomers have no other way to notice.
-        hangs_unnoticed = self.recipe.earns_vote and self.node.stall_problem()
+        hangs_unnoticed = self.rules.earns_vote and self.node.stall_problem()
         # After a sleep, steps and merges only seem to be overdue.
         if (self.merger.watchdog.is_stuck or hangs_unnoticed) and self.standby.awake_s > OVERDUE_S:
             return STUCK

@@ -36,7 +36,7 @@ def build_status(
 ) -> NodeStatus:
     merges = mode.merges
     has_final_weights = (
-        mode.recipe.is_last_point(mode.merger.chain.current_round.point)
+        mode.rules.is_last_point(mode.merger.chain.current_round.point)
         and merges.arrival is None
         and not merges.problem
     )
@@ -151,7 +151,7 @@ def remaining_s(mode: WeightsMode, held_out_bytes: int | None) -> float | None:
         # An overdue final merge may be waiting for a quorum, and nothing predicts how long.
         left_s = closing_s - (trio.current_time() - node.stepped_s)
         return left_s if left_s > 0 else None
-    if mode.recipe.is_last_point(mode.merger.chain.current_round.point):
+    if mode.rules.is_last_point(mode.merger.chain.current_round.point):
         return closing_s or None
     if isinstance(mode.pace, AdaptivePace):
         own, *others = members

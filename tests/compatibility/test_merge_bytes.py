@@ -33,7 +33,7 @@ from gossamer.gossip.merge.rules.standings import next_standings
 from gossamer.gossip.messages import BlobRef
 from gossamer.gossip.reputation import PeerReputation
 from gossamer.node.costs import Costs
-from gossamer.node.rules.recipe import Recipe
+from gossamer.node.rules.merge_rules import RunMergeRules
 from gossamer.node.weights.merging.values import MergeValues, PendingContribution, SumInputs
 from gossamer.training import kernels
 from gossamer.training.layout import ParameterLayout
@@ -157,9 +157,9 @@ class Merges:
             costs=Costs(),
             in_background=run_at_once,
         )
-        self.recipe = Recipe.of(spec)
+        self.rules = RunMergeRules.of(spec)
         self.store = BlobStore(MemoryDisk(), quota_bytes=1 << 30)
-        self.values = MergeValues(trainer, self.recipe, store=self.store, reputation=PeerReputation())
+        self.values = MergeValues(trainer, self.rules, store=self.store, reputation=PeerReputation())
         weights = integers("weights") * 2.0**-10
         self.state = ModelOuterState.initial(weights.split(self.values.partitions.sizes))
         self.standings: list[Standing] = []
@@ -198,9 +198,7 @@ class Merges:
         )
 
     async def _sum(self, partition: int, contributions: Sequence[SignedContribution]) -> PartitionResult:
-        weights, trust = self.recipe.weighting.for_sum(
-            contributions, ROSTER, self.standings, are_updates=True
-        )
+        weights, trust = self.rules.weighting.for_sum(contributions, ROSTER, self.standings, are_updates=True)
         refs: list[BlobRef] = [each.inputs[each.moved.index(partition)] for each in contributions]
         inputs = SumInputs(
             partition=partition,
@@ -222,13 +220,13 @@ class Merges:
             verdicts,
             height=self.height,
             roster=ROSTER,
-            rotation=self.recipe.agreed_rotation,
+            rotation=self.rules.agreed_rotation,
         )
         return MergeRecord(
             run=b"",
             parent=b"",
             height=self.height,
-            point=self.recipe.points * self.height // (USUAL_MERGES + 2),
+            point=self.rules.points * self.height // (USUAL_MERGES + 2),
             ballot=Ballot(0, ROSTER[0]),
             contributors=contributions,
             results=[result.blob for result in results],
@@ -251,7 +249,7 @@ class Merges:
             state = decode_state(data, self.values.partitions.size(result.partition))
             assert isinstance(state, OuterState)
             partitions[result.partition] = state
-        self.state = ModelOuterState(tuple(partitions), self.recipe.outer.stage_after(record))
+        self.state = ModelOuterState(tuple(partitions), self.rules.outer.stage_after(record))
         self.values.settle(record)
 
 

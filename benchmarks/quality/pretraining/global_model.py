@@ -22,7 +22,7 @@ from gossamer.gossip.merge.messages import (
 )
 from gossamer.gossip.merge.rules.blob_sizes import Precision
 from gossamer.gossip.merge.rules.standings import next_standings, rejected_by
-from gossamer.node.rules.recipe import Recipe
+from gossamer.node.rules.merge_rules import RunMergeRules
 from gossamer.training.codecs.closing import codec_for, codecs_by_precision
 from gossamer.training.codecs.streaming import EncodedValues, encode_difference
 from gossamer.training.layout import ParameterLayout
@@ -36,9 +36,9 @@ class GlobalModel:
     """All ``members`` have a vote."""
 
     def __init__(self, spec: RunSpec, layout: ParameterLayout, weights: Tensor, members: int) -> None:
-        self.recipe = Recipe.of(spec)
-        assert self.recipe.outer.optimizer is not None
-        self._optimizer = self.recipe.outer.optimizer
+        self.rules = RunMergeRules.of(spec)
+        assert self.rules.outer.optimizer is not None
+        self._optimizer = self.rules.outer.optimizer
         # Any enlargement selects the fine alignment, without which a tiny model's shards would be unequal.
         self.partitions = merge_partitions(layout, spec, Scale(layout.total + 1, layout.total))
         self._states = [OuterState.initial(part) for part in torch.split(weights, self.partitions.sizes)]
@@ -71,7 +71,7 @@ class GlobalModel:
             SignedContribution(peer=str(member), weight=count, moved=[], inputs=[], signature=b"")
             for member, count in tokens.items()
         ]
-        weights, trust = self.recipe.weighting.for_sum(
+        weights, trust = self.rules.weighting.for_sum(
             contributions, self._roster, self._standings, are_updates=True
         )
         contributors = [
@@ -87,14 +87,14 @@ class GlobalModel:
         self, partition: int, values: Sequence[EncodedValues], contributors: Sequence[Contributor]
     ) -> Verdict:
         count = self.partitions.size(partition)
-        rule = self.recipe.outer.averaging(holds_buffers=False)
+        rule = self.rules.outer.averaging(holds_buffers=False)
         average = robust_average(
             values, contributors, self.partitions.spans(partition), rule, seed=b"%d" % self.height
         )
         codec = codec_for(self._optimizer.codec, count, [len(each.data) for each in values])
         residual = self._residuals[partition]
         total = encode_robust(average, codec, count, residual.values())
-        if self.recipe.error_feedback:
+        if self.rules.error_feedback:
             residual.add(total)
         optimizer = self._optimizer.for_update(len(total.data), count)
         state = replace(self._states[partition], stage=self._stage)
@@ -117,7 +117,7 @@ class GlobalModel:
             verdicts,
             height=self.height,
             roster=self._roster,
-            rotation=self.recipe.agreed_rotation,
+            rotation=self.rules.agreed_rotation,
         )
         dispersions = [each.dispersion for each in verdicts if each.dispersion]
         record = MergeRecord(
@@ -138,5 +138,5 @@ class GlobalModel:
             ),
             dispersion=round(statistics.median(dispersions)) if dispersions else UNSET,
         )
-        self._stage = self.recipe.outer.stage_after(record)
+        self._stage = self.rules.outer.stage_after(record)
         return record

@@ -57,7 +57,7 @@ class _Member:
         self._origin[at] += change
 
     def scale_with(self, record: MergeRecord) -> None:
-        outer = self._model.recipe.outer
+        outer = self._model.rules.outer
         if scales_with_swarm(outer.spec):
             self._gain.merged(
                 outer.weighting.for_scaling(record),
@@ -212,6 +212,6 @@ class Replay:
 
     def _final_merge_s(self) -> float:
         scale = Scale(self._swarm.millions * 10**6, len(self.model.weights))
-        shape = self.model.recipe.shape(self.model.partitions, scale)
+        shape = self.model.rules.shape(self.model.partitions, scale)
         traffic = MergeTraffic.of(shape, members=len(self._members), precision=Precision.FINE)
         return traffic.payload / (MBIT * statistics.median_low(each.up_mbit for each in self._swarm.members))

@@ -58,7 +58,7 @@ def _merge(model: GlobalModel, trainers: Sequence[Trainer], tokens: dict[int, in
             trainer.add_change(changes[partition] + _decoded(values, at), at.start)
     if scales_with_swarm(spec):
         gain.merged(
-            model.recipe.outer.weighting.for_scaling(record), step, model.recipe.outer.leading_share(record)
+            model.rules.outer.weighting.for_scaling(record), step, model.rules.outer.leading_share(record)
         )
 
 

@@ -25,7 +25,7 @@ class Precision(IntEnum):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class MergeRules:
-    """The part of a run's recipe (``node.rules.recipe``) that the merge protocol reads."""
+    """The part of a run's merge rules (``node.rules.merge_rules``) that the merge protocol reads."""
 
     replicas: int = 1
     """Number of members that sum each partition. In a robust run, all of them must sign the sum."""

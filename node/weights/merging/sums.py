@@ -112,7 +112,7 @@ class PartitionSums:
 
         A record can be binding, so members must not disagree about it. Robust runs leave finer doubts to objections.
         """
-        is_shared = self._values.shape.rules.robust and self._values.recipe.spec.rules.agrees_on_scale
+        is_shared = self._values.shape.rules.robust and self._values.rules.spec.rules.agrees_on_scale
         if is_shared and self._global.state is not None and parent == self._global.head:
             return partial(self._values.measure_global, self._global.state, partition), True
         return self._reference_weights(parent, partition), self._is_warming_up()
@@ -125,16 +125,16 @@ class PartitionSums:
 
     def _has_only_early_merges(self) -> bool:
         """Return whether frequent merges have begun too recently for the global weights to be a reference."""
-        recipe = self._values.recipe
+        rules = self._values.rules
         point = self._global.record.point if self._global.record else 0
-        return recipe.adaptive and point < WARMING_UP_TOKENS_SHARE * recipe.points
+        return rules.adaptive and point < WARMING_UP_TOKENS_SHARE * rules.points
 
     def _grows_quickly(self) -> bool:
         """Return whether random weights are in their warm-up, when a few more steps multiply a tensor's variance.
 
         Only a robust run can rely on its comparison of the updates instead.
         """
-        spec = self._values.recipe.spec
+        spec = self._values.rules.spec
         if not (spec.rules.tolerates_early_growth and self._values.shape.rules.robust):
             return False
         is_new_model = spec.is_from_scratch or isinstance(spec.model, GptSpec)

@@ -24,7 +24,7 @@ from gossamer.gossip.merge.rules.record import included_members
 from gossamer.gossip.notifier import ChangeNotifier
 from gossamer.node.home.config import MeasuredLoss
 from gossamer.node.home.folder import runtime_fix_for
-from gossamer.node.rules.recipe import Recipe
+from gossamer.node.rules.merge_rules import RunMergeRules
 from gossamer.node.state.persistent_state import NodeStateStore
 from gossamer.node.status import MergeReport, WeightsDownload
 from gossamer.node.trainer.evaluator import Evaluator
@@ -81,7 +81,7 @@ class MergeTracker:
         """When it was adopted, on trio's clock. Also None for a merge that was recovered after a restart."""
         self.count = 0
         """Merges adopted since the start, including a recovered one."""
-        self._log = MergeLog(host.values.recipe)
+        self._log = MergeLog(host.values.rules)
         self._hasher = ModelHasher(trainer.spec)
         self._is_saved = True
         self.stored = b""
@@ -299,7 +299,7 @@ class MergeTracker:
         return self._host.shape.rules.is_last_point(adoption.record.point)
 
     def _ends_training(self, adoption: Adoption) -> bool:
-        if self._host.values.recipe.adaptive or self._trainer.spec.train.patience:
+        if self._host.values.rules.adaptive or self._trainer.spec.train.patience:
             # Such a run may end before this node's last step, or merge many more times after it.
             return self._is_at_last_point(adoption)
         return not isinstance(self._schedule.plan(), Train)
@@ -322,8 +322,8 @@ class MergeTracker:
 class MergeLog:
     """An adaptive run may merge several times a second, so most of its merges are debug events."""
 
-    def __init__(self, recipe: Recipe) -> None:
-        self._every_s = ADAPTIVE_LOGGED_EVERY_S if recipe.adaptive else 0.0
+    def __init__(self, rules: RunMergeRules) -> None:
+        self._every_s = ADAPTIVE_LOGGED_EVERY_S if rules.adaptive else 0.0
         self._due_s = -math.inf
 
     def merged(self, report: MergeReport, now_s: float, *, is_final: bool) -> None:

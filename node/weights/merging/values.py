@@ -24,7 +24,7 @@ from gossamer.gossip.merge.rules.blob_sizes import Precision
 from gossamer.gossip.merge.rules.standings import Trust
 from gossamer.gossip.messages import BlobRef
 from gossamer.gossip.reputation import PeerReputation
-from gossamer.node.rules.recipe import Recipe
+from gossamer.node.rules.merge_rules import RunMergeRules
 from gossamer.node.trainer.handle import TrainerHandle
 from gossamer.node.weights.merging.outlier_streaks import OutlierStreaks
 from gossamer.p2p.transport import PeerId
@@ -129,15 +129,15 @@ class _Applied:
 
 class MergeValues:
     def __init__(
-        self, trainer: TrainerHandle, recipe: Recipe, *, store: BlobStore, reputation: PeerReputation
+        self, trainer: TrainerHandle, rules: RunMergeRules, *, store: BlobStore, reputation: PeerReputation
     ) -> None:
-        self.recipe = recipe
-        self.partitions = merge_partitions(trainer.layout, recipe.spec, trainer.size.scale)
+        self.rules = rules
+        self.partitions = merge_partitions(trainer.layout, rules.spec, trainer.size.scale)
         self._trainer = trainer
         self._store = store
         self._reputation = reputation
         self._streaks = OutlierStreaks(len(self.partitions.shards))
-        self._updates = recipe.outer.optimizer
+        self._updates = rules.outer.optimizer
         self.size = trainer.size
         raise_memory_budget(MEMORY_BYTES_PER_VALUE * trainer.layout.total)
         self._residuals = self._empty_residuals()
@@ -150,7 +150,7 @@ class MergeValues:
         """This round's validated results. Each is checked when it is computed, proposed and accepted."""
         self._states: dict[int, tuple[BlobRef, OuterState | LazyOuterState]] = {}
         """The latest result of each partition and its decoded state, which saves reading it again."""
-        self.shape = recipe.shape(self.partitions, self.size.scale)
+        self.shape = rules.shape(self.partitions, self.size.scale)
         store.allow_volatile(
             int(STATES_AT_ONCE * sum(self.shape.states)) + UPDATES_AT_ONCE * sum(self.shape.updates)
         )
@@ -176,7 +176,7 @@ class MergeValues:
             return MeasuredValues.of(pending.values[at], spans)
         if pending is not None and partition in pending.measured:
             return pending.measured[partition]
-        if state is not None and self.recipe.spec.is_custom:
+        if state is not None and self.rules.spec.is_custom:
             return self.measure_global(state, partition)
         try:
             return MeasuredValues.of(self._trainer.peek(at), spans)
@@ -259,7 +259,7 @@ class MergeValues:
         return self._updates.for_partition(self.partitions, partition)
 
     def _rule(self, partition: int) -> RobustRule:
-        return self.recipe.outer.averaging(holds_buffers=self.partitions.holds_buffers(partition))
+        return self.rules.outer.averaging(holds_buffers=self.partitions.holds_buffers(partition))
 
     def merged_part(
         self,
@@ -274,7 +274,7 @@ class MergeValues:
         ``before`` is the state that the pseudo-gradient was computed from. The compression error is excluded,
         so it stays in the live weights, unless no later merge could carry it.
         """
-        is_last = pending.is_final and record.point >= self.recipe.points
+        is_last = pending.is_final and record.point >= self.rules.points
         if before is None or is_last or partition not in pending.sent:
             assert pending.values is not None
             return self.partitions.cut(pending.values, partition)[at]
@@ -295,7 +295,7 @@ class MergeValues:
         if isinstance(outcome, InputFault):
             peer = peers[outcome.index]
             refused = outcome.rejection
-            offence = self._streaks.offence(peer, refused.code) if self.recipe.adaptive else refused.code
+            offence = self._streaks.offence(peer, refused.code) if self.rules.adaptive else refused.code
             self._reputation.penalize(peer, offence, refused.text)
             raise InputRefused(peer, refused.text)
         if isinstance(outcome, Blob):
@@ -321,7 +321,7 @@ class MergeValues:
         if is_alone and self._trainer.spec.is_custom:
             # A program that trains alone keeps its exact weights, which hold this error already.
             return False
-        return self.recipe.error_feedback and not self._optimizer(inputs.partition).codec.lossless
+        return self.rules.error_feedback and not self._optimizer(inputs.partition).codec.lossless
 
     def _remember_sum(self, partition: int, update: BlobRef, total: PartitionSum) -> None:
         sums = self._sums_made.setdefault(partition, {})
@@ -429,7 +429,7 @@ class MergeValues:
     ) -> _Applied:
         optimizer = self._optimizer(partition)
         before = base.partition(partition)
-        builder = self._store.blob_builder(self.recipe.outer.state_bytes(len(before.global_weights)))
+        builder = self._store.blob_builder(self.rules.outer.state_bytes(len(before.global_weights)))
         step = apply_update(optimizer, before, update, reference, warming_up=warming_up, on_block=builder.add)
         if isinstance(step, RejectedValues):
             raise ResultRefused(step.code, step.text)
@@ -453,7 +453,7 @@ class MergeValues:
             inputs.own(),
             own=next((n for n, (peer, _, _) in enumerate(inputs.blobs) if peer == inputs.local), 0),
             compared=self._rule(inputs.partition).compares and not (inputs.trust and base is not None),
-            spares_light=self.recipe.spares_light,
+            spares_light=self.rules.spares_light,
         )
 
     async def apply(
@@ -489,7 +489,7 @@ class MergeValues:
             if isinstance(state, RejectedValues):
                 raise ResultRefused(state.code, state.text)
             # The step reads only this partition, so it stands in for all the others.
-            base = ModelOuterState((state,) * len(self.partitions), self.recipe.outer.stage_after(before))
+            base = ModelOuterState((state,) * len(self.partitions), self.rules.outer.stage_after(before))
             applied = self._outer_step(base, partition, data, self.measure_global(base, partition), True)
             applied.step.state.materialize()  # A later read would do this on the event loop.
             return applied.blob
@@ -555,7 +555,7 @@ class MergeValues:
                 known[partition] = ref, read
             partitions.append(known[partition][1])
         self._states = known
-        return ModelOuterState(tuple(partitions), self.recipe.outer.stage_after(record))
+        return ModelOuterState(tuple(partitions), self.rules.outer.stage_after(record))
 
     def settle(self, record: MergeRecord) -> None:
         """End the round: add the compression error of this node's committed sums to the residuals, and clear caches."""
@@ -574,7 +574,7 @@ class MergeValues:
         self._residuals = self._empty_residuals()
 
     def _empty_residuals(self) -> Residuals:
-        rules = self.recipe.spec.rules
+        rules = self.rules.spec.rules
         return Residuals(self.partitions.sizes, self.size, drops_scale_rounding=rules.drops_scale_rounding)
 
     async def compute_residuals(self) -> None:

@@ -16,7 +16,7 @@ from gossamer.netsim.plan.validation import check_scenario
 from gossamer.netsim.run.runner import run_seed
 from gossamer.netsim.world.disk import SimDisk
 from gossamer.netsim.world.scaled_blobs import ScaledDownload, ScaledStore, scaled_blob
-from gossamer.node.rules.recipe import Recipe
+from gossamer.node.rules.merge_rules import RunMergeRules
 from gossamer.training.outer.state import merge_partitions
 from tests.netsim.checked_world import SPEC, caught, simulate
 
@@ -68,7 +68,7 @@ def test_a_stand_in_has_the_partitions_and_bytes_of_its_model(values):
     def shape(learner_values):
         scale = Scale(values, learner_values)
         layout = quadratic_layout(learner_values, SPEC.exchange.fragments)
-        return Recipe.of(SPEC).shape(merge_partitions(layout, SPEC, scale), scale)
+        return RunMergeRules.of(SPEC).shape(merge_partitions(layout, SPEC, scale), scale)
 
     real = shape(values)
     scaled = shape(PROBLEM.dimension)

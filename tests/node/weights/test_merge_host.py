@@ -39,7 +39,7 @@ from gossamer.netsim.world.trainer import SimTrainer
 from gossamer.node.costs import Costs
 from gossamer.node.estimates.write_sizes import WRITTEN_EVERY
 from gossamer.node.model import stored_weights
-from gossamer.node.rules.recipe import Recipe
+from gossamer.node.rules.merge_rules import RunMergeRules
 from gossamer.node.state.account import Account
 from gossamer.node.weights.merging.downloaded import UPDATES_MAX
 from gossamer.node.weights.merging.host import ADOPTIONS_WAITING_MAX, NodeMergeHost
@@ -120,9 +120,9 @@ class Node:
         spec = RunSpec(
             name="host", outliers="leave-out", outer=NesterovSpec() if updates else PlainOuterSpec()
         )
-        outer = dataclasses.replace(Recipe.of(spec).outer, optimizer=updates, points=10)
-        recipe = Recipe(spec=spec, outer=outer, shared_init=updates is not None, points=10)
-        self.values = MergeValues(trainer, recipe, store=self.store, reputation=PeerReputation())
+        outer = dataclasses.replace(RunMergeRules.of(spec).outer, optimizer=updates, points=10)
+        rules = RunMergeRules(spec=spec, outer=outer, shared_init=updates is not None, points=10)
+        self.values = MergeValues(trainer, rules, store=self.store, reputation=PeerReputation())
         if updates:
             self.learner.live.zero_()  # The shared initial weights.
         self.host = NodeMergeHost(
@@ -229,9 +229,9 @@ async def test_a_new_models_weights_are_no_reference_during_its_warm_up(
     recipe, is_robust, warmup_steps, is_spared
 ):
     node = Node(1.0)
-    spec = node.values.recipe.spec
+    spec = node.values.rules.spec
     spec = replace(spec, recipe=recipe, optimizer=replace(spec.optimizer, warmup_steps=warmup_steps))
-    node.values.recipe = dataclasses.replace(node.values.recipe, spec=spec)
+    node.values.rules = dataclasses.replace(node.values.rules, spec=spec)
     rules = dataclasses.replace(node.values.shape.rules, robust=is_robust)
     node.values.shape = dataclasses.replace(node.values.shape, rules=rules)
     blob = await node.store.put(FP32.encode(filled(20.0)))
@@ -431,7 +431,7 @@ async def test_previous_state_is_freed_once_the_next_is_computed(autojump_clock)
     await node.host.contributions.contribute(GENESIS, [0], Precision.USUAL)
     for way in (-0.25, -0.5):
         update = await node.store.put(
-            node.values.recipe.outer.optimizer.codec.encode(filled(way)), volatile=True
+            node.values.rules.outer.optimizer.codec.encode(filled(way)), volatile=True
         )
         made.append(await node.host.sums.apply_update(GENESIS, 0, update))
     theirs = Contribution(peer=OTHER, weight=100, moved=[0], inputs=[update])

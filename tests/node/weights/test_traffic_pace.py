@@ -9,7 +9,7 @@ import pytest
 from gossamer.gossip.merge.rules.blob_sizes import MergeShape
 from gossamer.node.estimates.traffic_budget import WINDOW_S, TrafficBudget
 from gossamer.node.home.traffic_count import DAY_S, LIMITS, Allowance
-from gossamer.node.rules.recipe import Recipe
+from gossamer.node.rules.merge_rules import RunMergeRules
 from gossamer.node.weights.pacing.intervals import SwarmPace
 from gossamer.node.weights.pacing.own_limits import MERGES_TIMED, OwnLimits
 from gossamer.node.weights.pacing.schedule import MemberProgress
@@ -68,7 +68,7 @@ def test_a_member_never_asks_for_so_much_that_it_sits_out() -> None:
 def test_a_limited_member_contributes_to_all_shards_as_its_limit_allows(setting, gb, share, can_follow):
     """A merge of 10 MB every 10 s adds up to 86 GB a day."""
     shape = MergeShape(
-        (320 * MB,) * 4, updates=(10 * MB,) * 4, shards=((0,), (1,), (2,), (3,)), rules=Recipe.of(SPEC)
+        (320 * MB,) * 4, updates=(10 * MB,) * 4, shards=((0,), (1,), (2,), (3,)), rules=RunMergeRules.of(SPEC)
     )
     allowance = Allowance(next(each for each in LIMITS if each.setting == setting), gb * GB, 0, DAY_S)
     limits, counts = OwnLimits(shape), [0] * 4

@@ -5,7 +5,7 @@ import dataclasses
 import pytest
 import torch
 
-from gossamer.node.rules.earlier_outer_rule import LeveledAveraging
+from gossamer.node.rules.leveled_outer_rule import LeveledAveraging
 from gossamer.training import kernels
 from gossamer.training.codecs.plain import FP32
 from gossamer.training.codecs.registry import UPDATE_CODECS

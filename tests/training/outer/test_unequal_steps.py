@@ -6,7 +6,7 @@ import pytest
 import torch
 
 from gossamer.gossip.merge.rules.weighting import capped_weights
-from gossamer.node.rules.recipe import Recipe
+from gossamer.node.rules.merge_rules import RunMergeRules
 from gossamer.training.codecs.plain import FP32
 from gossamer.training.codecs.streaming import EncodedValues
 from gossamer.training.layout import TensorSpan
@@ -39,7 +39,7 @@ def merged(spec, steps, norms=None, agreement=0, streak=20):
         for weight, count in zip(capped_weights(tokens, ignore_idle=True), tokens, strict=True)
     ]
     average = robust_average(
-        values, members, SPANS, Recipe.of(spec).outer.averaging(holds_buffers=False), seed=b""
+        values, members, SPANS, RunMergeRules.of(spec).outer.averaging(holds_buffers=False), seed=b""
     )
     update = FP32.decode(encode_robust(average, FP32, COUNT, None).data, COUNT)
     return (update[: len(steps)] / norms * (average.correction.dispersion or 1000) / 1000).tolist()
@@ -103,6 +103,6 @@ def test_a_friend_with_unusual_data_is_trusted_after_as_many_merges_with_shards(
     rows[:, -1] = torch.tensor([1, 1, 1, -0.5])
     values = [EncodedValues(FP32, FP32.encode(row), COUNT) for row in rows]
     member = Contributor(100, 100, 0, merges // spec.model_shards, share=1.0, is_established=True)
-    rule = Recipe.of(spec).outer.averaging(holds_buffers=False)
+    rule = RunMergeRules.of(spec).outer.averaging(holds_buffers=False)
     judgement = robust_average(values, [member] * 4, SPANS, rule, seed=b"").judgement
     assert judgement.opposed == (() if is_kept else (3,))

@@ -87,7 +87,7 @@ def test_a_sum_is_doubted_if_it_is_longer_than_the_members_input_but_not_if_shor
         node, *_ = await start(world)
         host = node.mode.merge_host
         values = torch.linspace(-1, 1, host.values.partitions.size(0))
-        codec = host.values.recipe.outer.optimizer.codec
+        codec = host.values.rules.outer.optimizer.codec
         short, own, long = [await node.store.put(codec.encode(scale * values)) for scale in (0.3, 1, 3)]
         assert await host.judge.is_plausible(0, short, own)
         assert not await host.judge.is_plausible(0, long, own)
@@ -395,7 +395,7 @@ def ruining_sums(node):
         result = await honest(parent, partition, inputs, trust)
         if height_of(node) < 12:
             return result
-        data = host.values.recipe.outer.optimizer.codec.encode(
+        data = host.values.rules.outer.optimizer.codec.encode(
             torch.ones(host.values.partitions.size(partition))
         )
         update = await node.store.put(data, volatile=True)

@@ -40,7 +40,7 @@ def test_founder_sets_a_deadline_beside_three_voters_and_goes_offline():
         await until(lambda: have_finished(*volunteers), 90)
         assert 58 < trio.current_time() - began_s < 70
         assert volunteers[0].mode.early_stopping.reason == "a steward decided to finish it"
-        assert min(record.point for record in records(volunteers[0])[-3:]) > 0.7 * founder.mode.recipe.points
+        assert min(record.point for record in records(volunteers[0])[-3:]) > 0.7 * founder.mode.rules.points
 
     run(script, machines=4)
 
@@ -175,7 +175,7 @@ def test_run_reaches_its_planned_end_without_its_steward():
         volunteers = await admit(world, 1, 2)
         world.power_cut(0)
         await until(lambda: have_finished(*volunteers), 240)
-        assert head(volunteers[0]).point == volunteers[0].mode.recipe.points
+        assert head(volunteers[0]).point == volunteers[0].mode.rules.points
 
     run(script, machines=3, spec=public_run(steps=80))
 

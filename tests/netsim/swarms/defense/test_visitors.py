@@ -47,7 +47,7 @@ def run_outvoted(script, spec=None):
 
 
 def share_of_run(node):
-    return head(node).point / node.mode.recipe.points
+    return head(node).point / node.mode.rules.points
 
 
 def final_loss_with_twelve_identities(*, asks):
@@ -58,7 +58,7 @@ def final_loss_with_twelve_identities(*, asks):
         for node in visitors if asks else ():
             vote_as_among_friends(node, against=founder)
         await until(lambda: have_finished(*nodes), 120)
-        assert head(volunteer).point == founder.mode.recipe.points
+        assert head(volunteer).point == founder.mode.rules.points
         assert founder.step == founder.spec.train.steps
         assert not rollbacks(volunteer)
         assert is_merged(founder, volunteer)

@@ -135,7 +135,7 @@ def test_unequal_friends_are_credited_with_their_steps_in_shares_and_in_branches
         mode = swarm.node(0).mode
         await mode.merge_now(60)
         counter = MergeCounter()
-        counter.follow(mode.merger.chain, mode.recipe.weighting)
+        counter.follow(mode.merger.chain, mode.rules.weighting)
         peers = [machine.peer for machine in swarm.world.machines]
         batch = swarm.world.spec.train.batch
         steps = [swarm.steps_in(mode.merge_host.global_weights, number) for number in range(3)]

@@ -6,7 +6,7 @@ from dataclasses import dataclass
 
 from gossamer.common.size_policy import UNSCALED, Scale
 from gossamer.gossip.merge.rules.blob_sizes import MergeRules, MergeShape
-from gossamer.node.rules.earlier_outer_rule import LeveledOuterRule
+from gossamer.node.rules.leveled_outer_rule import LeveledOuterRule
 from gossamer.node.rules.outer_rule import OuterRule
 from gossamer.training.codecs.closing import codecs_by_precision
 from gossamer.training.codecs.plain import FP32
@@ -15,12 +15,12 @@ from gossamer.training.spec.run_spec import RunSpec
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Recipe(MergeRules):
+class RunMergeRules(MergeRules):
     spec: RunSpec
     outer: OuterRule
 
     @classmethod
-    def of(cls, spec: RunSpec) -> Recipe:
+    def of(cls, spec: RunSpec) -> RunMergeRules:
         outer = OuterRule.of(spec) if spec.counts_steps_equally else LeveledOuterRule.of(spec)
         return cls(
             spec=spec,
