@@ -15,7 +15,6 @@ from msgspec import Meta
 from gossamer.common.size_policy import UNSCALED, Scale
 from gossamer.netsim.world.disk import real_disk_bytes
 from gossamer.training.spec.models import PARAMETERS_MAX
-from gossamer.training.spec.recipe_rules import RecipeNumber
 from gossamer.training.spec.run_spec import RunSpec
 from gossamer.training.spec.sections import Init, MergeSpec, OuterSpec
 
@@ -400,8 +399,6 @@ class Scenario(_Section, frozen=True, kw_only=True):
     topology: str = "full"
     """The graph of which nodes may mix with each other (``netsim.world.topology``)."""
     run: RunSpec
-    recipes: Annotated[tuple[RecipeNumber, ...], Meta(max_length=16)] = ()
-    """Recipes from which each seed picks one. Other keys keep their values, except for adaptive momentum."""
     outers: Annotated[tuple[OuterSpec, ...], Meta(max_length=16)] = ()
     """Outer optimizers from which each seed picks one. If empty, the run's own is used."""
     inits: Annotated[tuple[Init, ...], Meta(max_length=2)] = ()

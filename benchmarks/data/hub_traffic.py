@@ -21,7 +21,6 @@ from gossamer.training.data.shards.layout import ShardLayout
 from gossamer.training.data.shards.sources import remote_sources
 from gossamer.training.data.shards.store import BYTES_MAX
 from gossamer.training.data.sharing import STRIPES_MAX, Holder
-from gossamer.training.spec.recipe_rules import LATEST, RULES_BY_RECIPE
 from gossamer.training.tokens.shards.reader import ShardReader
 from gossamer.training.tokens.shards.sequences import ROWS_MAX, ShardedSequences
 
@@ -70,13 +69,13 @@ class Traffic:
 
 
 @cache
-def extents_by_place(hub: HubLayout, recipe: int) -> tuple[ShardLayout, list[tuple[Extents, Extents]]]:
-    size, economizes = hub.file_mb * MB, RULES_BY_RECIPE[recipe].economizes_downloads
+def extents_by_place(hub: HubLayout) -> tuple[ShardLayout, list[tuple[Extents, Extents]]]:
+    size = hub.file_mb * MB
     listed = [RemoteFile("train", f"{number}{hub.suffix}", size, (0, size)) for number in range(hub.files)]
     files = remote_sources(RemoteData(b"", listed, lambda *_: b""))
-    if hub.suffix == ".json" and economizes:
+    if hub.suffix == ".json":
         files = [replace(file, access="array") for file in files]
-    layout = ShardLayout(files, hub.row_group_mb * MB, economizes_downloads=economizes)
+    layout = ShardLayout(files, hub.row_group_mb * MB, economizes_downloads=True)
     edges = (place * len(layout) // PLACES for place in range(PLACES + 1))
 
     def extents_of(shard: int) -> Extents:
@@ -92,9 +91,9 @@ class OneSequence:
         return 1
 
 
-def read_epoch(hub: HubLayout, members: int, seed: int, recipe: int = LATEST) -> tuple[int, float]:
+def read_epoch(hub: HubLayout, members: int, seed: int) -> tuple[int, float]:
     """Return the most bytes that a member downloads before its first step, and all downloads over the data's size."""
-    layout, extents = extents_by_place(hub, recipe)
+    layout, extents = extents_by_place(hub)
     first: Any = SimpleNamespace(batches=OneSequence())
     loader: Any = SimpleNamespace(get=lambda _: (first.batches, None))
     data = ShardedSequences(
@@ -127,17 +126,14 @@ def read_epoch(hub: HubLayout, members: int, seed: int, recipe: int = LATEST) ->
 
 def main() -> None:
     for name, hub in LAYOUTS.items():
-        for recipe in (3, LATEST):
-            _, ((sample, _), *_) = extents_by_place(hub, recipe)
-            print(f"{name}, recipe {recipe}: a plan downloads {sum(sample.values()) / MB:,.0f} MB")
-            for members in (1, 4, 16):
-                starts, ratios = zip(
-                    *(read_epoch(hub, members, seed, recipe) for seed in range(SEEDS)), strict=True
-                )
-                print(
-                    f"  {members:2} members: up to {max(starts) / MB:,.0f} MB before the first step; an epoch downloads"
-                    f" {statistics.mean(ratios):.2f} times the data ({min(ratios):.2f} to {max(ratios):.2f})"
-                )
+        _, ((sample, _), *_) = extents_by_place(hub)
+        print(f"{name}: a plan downloads {sum(sample.values()) / MB:,.0f} MB")
+        for members in (1, 4, 16):
+            starts, ratios = zip(*(read_epoch(hub, members, seed) for seed in range(SEEDS)), strict=True)
+            print(
+                f"  {members:2} members: up to {max(starts) / MB:,.0f} MB before the first step; an epoch downloads"
+                f" {statistics.mean(ratios):.2f} times the data ({min(ratios):.2f} to {max(ratios):.2f})"
+            )
 
 
 if __name__ == "__main__":

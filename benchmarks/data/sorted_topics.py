@@ -26,7 +26,6 @@ from gossamer.training.data.batches.corpus import Corpus
 from gossamer.training.data.files.remote import RemoteData, RemoteFile
 from gossamer.training.data.loading.location import DataLocation
 from gossamer.training.inner.trainer import Trainer
-from gossamer.training.spec.recipe_rules import LATEST
 from gossamer.training.spec.run_spec import spec_from_fields
 from gossamer.training.tokens.run_rules import with_run_rules
 
@@ -71,7 +70,6 @@ def location_of(
 def final_loss(location: DataLocation, seed: int) -> float:
     fields = {
         "name": "topics",
-        "recipe": LATEST,
         "seed": seed,
         "data": {"source": "jsonl"},
         "model": {"layers": 1, "width": 32, "heads": 2, "context": CONTEXT},

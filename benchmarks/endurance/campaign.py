@@ -4,7 +4,7 @@
 
 Each seed draws faults for a swarm. All checkers run, and at the end the healthy nodes must agree. The default scenario
 has users' jobs and faults that never end, ``long-swarm-test`` two days of shifts and long partitions,
-``adaptive-swarm-test`` fast merges and attackers, and ``swarm-test`` the older methods.
+``adaptive-swarm-test`` fast merges and attackers, and ``swarm-test`` exchanges and plain merges.
 A seed takes between 10 seconds and 2 minutes on one core.
 
 Outcomes are stored in benchmarks/results/campaign.jsonl, keyed by the scenario, the seed and the outcome of
@@ -183,11 +183,9 @@ def probe(scenario: Scenario) -> list[object]:
                 history.append((line.verdict, line.deliveries))
 
     for number, merge in enumerate(dict.fromkeys(scenario.merges)):
-        choices = scenario.outers, scenario.inits, tuple(dict.fromkeys(scenario.recipes))
-        outers, inits, recipes = ((each[number % len(each)],) if each else () for each in choices)
-        run_seed(
-            replace(small, outers=outers, inits=inits, recipes=recipes, merges=(merge,)), number, emit=record
-        )
+        choices = scenario.outers, scenario.inits
+        outers, inits = ((each[number % len(each)],) if each else () for each in choices)
+        run_seed(replace(small, outers=outers, inits=inits, merges=(merge,)), number, emit=record)
     for number, job in enumerate({job.public: job for job in reversed(scenario.jobs)}.values()):
         run_seed(replace(small, jobs=(job,)), number, emit=record)
     return history

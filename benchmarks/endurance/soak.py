@@ -47,7 +47,6 @@ GROWTH_MAX = 10
 
 SPEC = """
 name = "soak"
-recipe = 6
 [model]
 layers = 1
 width = 32

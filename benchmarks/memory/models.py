@@ -18,7 +18,6 @@ from gossamer.training.spec.adapter_pretraining import USUAL_TOKENS
 from gossamer.training.spec.defaults import fine_tuning_run
 from gossamer.training.spec.models import HuggingFaceSpec, LoraSpec
 from gossamer.training.spec.pretraining import pretraining_context
-from gossamer.training.spec.recipe_rules import LATEST
 from gossamer.training.spec.run_spec import RunSpec
 from gossamer.training.spec.sections import AdamWSpec, TextDataSpec, TrainSpec, WhitenedSpec
 from gossamer.training.spec.token_rows import ROWS_MAX
@@ -111,7 +110,6 @@ def spec_of(
     """Return a run with adapters of ``rank`` on all linear layers, or with full fine-tuning for None."""
     return RunSpec(
         name="memory",
-        recipe=LATEST if whitened else UNSET,
         init="shared",
         optimizer=WhitenedSpec() if whitened else AdamWSpec(),
         model=HuggingFaceSpec(context=context, lora=UNSET if rank is None else LoraSpec(rank=rank)),

@@ -106,7 +106,7 @@ def compare_continuations(text: Path, folder: Path) -> None:
 
 
 def compare_chat_rates(text: Path, folder: Path) -> None:
-    """A tenth of each file is held out, as in a spec without a recipe."""
+    """A tenth of each file is held out, as with the default of ``data.held_out_bytes``."""
     chats = folder / "chats.jsonl"
     chats.write_text(
         "".join(json.dumps({"messages": each}) + "\n" for each in sample_chats()), encoding="utf-8"

@@ -2,7 +2,7 @@
 
     python -m benchmarks.quality.branches [--seed 1]
 
-Two trainers with the latest recipe share their first steps, and then train apart on different batches of the same
+Two trainers share their first steps, and then train apart on different batches of the same
 text. The output is the held-out loss in nats per byte, and what a node would keep.
 """
 
@@ -17,12 +17,10 @@ from gossamer.node.weights.branches.verdicts import BranchLosses, choose
 from gossamer.training.data.batches.corpus import Corpus
 from gossamer.training.inner.trainer import Trainer
 from gossamer.training.outer.averaging import weighted_average
-from gossamer.training.spec.recipe_rules import LATEST
 from gossamer.training.spec.run_spec import RunSpec, parse_run_spec, run_id
 
 SPEC = """
 name = "branches"
-recipe = {recipe}
 seed = {seed}
 model = {{ kind = "gpt", layers = 2, width = 64, heads = 2, context = 64 }}
 train = {{ steps = 3000, batch = 8 }}
@@ -47,7 +45,7 @@ def main() -> None:
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
     parser.add_argument("--seed", type=int, default=1)
-    spec = parse_run_spec(SPEC.format(recipe=LATEST, seed=parser.parse_args().seed))
+    spec = parse_run_spec(SPEC.format(seed=parser.parse_args().seed))
     torch.set_num_threads(1)
     corpus = Corpus.load("stdlib", None)
     trunk = Trainer.build(spec, corpus, run=run_id(spec), peer="both", device="cpu")

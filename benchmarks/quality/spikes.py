@@ -99,7 +99,7 @@ def rising_rate(peak: float, *, seed: int, is_public: bool) -> RunSpec:
 
 
 def diverging(seeds: Sequence[int]) -> bool:
-    """Compare each run with one at half the rate. The first is also run under recipe 5, which has no repairs."""
+    """Compare each run with one at half the rate."""
     has_passed = True
     for seed, is_public in itertools.product(seeds, (False, True)):
         spec = rising_rate(HIGH_RATE, seed=seed, is_public=is_public)
@@ -112,10 +112,6 @@ def diverging(seeds: Sequence[int]) -> bool:
             f" {excess:+.1%}",
             flush=True,
         )
-        if seed == seeds[0] and not is_public:
-            print(
-                f"seed {seed}, friends, recipe 5: loss {train(replace(spec, recipe=5)).loss:.4f}", flush=True
-            )
     return has_passed
 
 

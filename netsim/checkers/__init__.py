@@ -57,8 +57,5 @@ def build(
 
 
 def _step_checkers(world: WorldView, report: ReportFailure, marks: MarkRegistry) -> list[Checker]:
-    """Without token counts in its records, a run keeps progress only from one merge to the next."""
-    if not world.spec.combines_branches:
-        return [Marks(world, report, marks, None)]
     conservation = Conservation(world, report, marks)
     return [conservation, Marks(world, report, marks, conservation)]

@@ -7,7 +7,6 @@ from collections.abc import Collection
 import numpy as np
 import torch
 
-from gossamer.gossip.merge.history.chain import RECORDS
 from gossamer.gossip.merge.messages import (
     WORK_MEMBERS_MAX,
     BranchHead,
@@ -18,7 +17,6 @@ from gossamer.gossip.merge.messages import (
 from gossamer.gossip.merge.rules.record import record_hash
 from gossamer.netsim.checkers.base import BaseChecker, MachineView, ReportFailure, WorldView, short_hash
 from gossamer.netsim.checkers.contributions import Values, partitions_of, split_partitions
-from gossamer.netsim.checkers.order import damaged_under
 from gossamer.netsim.checkers.record_graph import RecordGraph, claimed_tokens
 from gossamer.netsim.world.trainer import trainer_of
 from gossamer.node.weights.mode import WeightsNode
@@ -50,7 +48,7 @@ class Combinations(BaseChecker):
     def attach(self, machine: MachineView, node: WeightsNode) -> None:
         def adding(committed: CommittedRecord) -> None:
             record = committed.record
-            if self._graph.add(committed, machine.number) and (fault := self._fault(record, node)):
+            if self._graph.add(record) and (fault := self._fault(record, node)):
                 self.fail(f"record {short_hash(record_hash(record))} {fault}", machine.number)
 
         def judged(is_believed: bool, branch: BranchHead, followers: Collection[PeerId]) -> None:
@@ -71,8 +69,8 @@ class Combinations(BaseChecker):
 
     def _fault(self, record: MergeRecord, node: WeightsNode) -> str:
         graph = self._graph
-        if bool(record.work or record.combines) != self.world.spec.combines_branches:
-            return "follows the rules of another kind of run"
+        if not (record.work or record.combines):
+            return "does not count its tokens"
         if len(record.work or ()) == WORK_MEMBERS_MAX:
             return ""  # The counts are then only estimates.
         if claimed_tokens(record) != graph.tokens[record_hash(record)]:
@@ -129,12 +127,12 @@ class Combinations(BaseChecker):
         return ""
 
     def _point_of(self, own: MergeRecord, other: MergeRecord, combination: Combination) -> int:
-        """From recipe 4, a minority that has ended early, or a branch that is dropped, does not end the run."""
+        """A minority that has ended early, or a branch that is dropped, does not end the run."""
         if self.world.spec.distrusts_branches and combination.kept == "both" and other.point >= own.point:
             return own.point
         points = len(Schedule.of(self.world.spec).merge_points)
         going, ended = sorted((own, other), key=lambda record: record.point)
-        if not (self.world.spec.rules.ranks_by_work and going.point < points <= ended.point):
+        if not going.point < points <= ended.point:
             return ended.point
         of_going, of_ended = (self._graph.tokens[record_hash(each)] for each in (going, ended))
         is_outvoted = ended.point > points and len(of_ended - of_going) < len(of_going - of_ended)
@@ -163,10 +161,8 @@ class Combinations(BaseChecker):
 class ForkChoice(BaseChecker):
     """A member leaves its branch only for a reason that all records confirm.
 
-    If the run combines branches, the new head has all tokens of the old one, or strangers have refused that.
-    Otherwise it ranks higher,
-    or the member *yields*: more members are on the other branch, and they cannot verify the member's own. Before
-    recipe 4, a finished head ranks first. A head is given up only if no healthy member in reach holds its weights.
+    The new head has all tokens of the old one, or strangers have refused that. A head is given up only if no healthy
+    member in reach holds its weights.
     """
 
     name = "fork-choice"
@@ -174,15 +170,14 @@ class ForkChoice(BaseChecker):
     def __init__(self, world: WorldView, report: ReportFailure, graph: RecordGraph) -> None:
         super().__init__(world, report)
         self._graph = graph
-        self._points = len(Schedule.of(world.spec).merge_points)
 
     def attach(self, machine: MachineView, node: WeightsNode) -> None:
         chain, records = node.mode.merger.chain, self._graph.records
-        head, retained = chain.head, 0
+        head = chain.head
 
         def note_head(_: None = None) -> None:
-            nonlocal head, retained
-            head, retained = chain.head, len(chain)
+            nonlocal head
+            head = chain.head
 
         def giving_up(branch: list[CommittedRecord]) -> None:
             nonlocal head
@@ -194,8 +189,9 @@ class ForkChoice(BaseChecker):
 
         def moved(_: object, branch: list[CommittedRecord]) -> None:
             is_switch = head in records and head not in (chain.head, branch[0].record.parent)
-            if is_switch and (fault := self._fault(machine, head, chain.head, retained)):
-                self.fail(f"leaves {short_hash(head)} for {short_hash(chain.head)}, {fault}", machine.number)
+            if is_switch and (lost := self._lost_tokens(head, chain.head)):
+                switch = f"leaves {short_hash(head)} for {short_hash(chain.head)}"
+                self.fail(f"{switch}, which lacks {lost} of its tokens", machine.number)
             note_head()
 
         self.hook(chain.load).after(note_head)
@@ -212,26 +208,7 @@ class ForkChoice(BaseChecker):
             if node.mode.merges.stored == head and other.identity.peer in connected and not other.disk.damaged
         ]
 
-    def _fault(self, machine: MachineView, old: bytes, new: bytes, retained: int) -> str:
-        graph = self._graph
-        before, after = graph.records[old], graph.records[new]
-        was_finished, is_finished = (
-            not self.world.spec.rules.ranks_by_work and 0 < self._points <= each.point
-            for each in (before, after)
-        )
-        if was_finished and not is_finished:
-            return "and with it a finished model for an unfinished one"
-        if self.world.spec.distrusts_branches and graph.has_refused(new, old):
-            return ""
-        if self.world.spec.combines_branches:
-            return f"which lacks {lost} of its tokens" if (lost := graph.lead(old, new)) else ""
-        if (is_finished, after.participants_total, old) > (was_finished, before.participants_total, new):
-            return ""
-        own = graph.since_fork(old, new)
-        if len(own) < retained and all(map(graph.has_majority, own)) and not damaged_under(machine, RECORDS):
-            return "although it ranks higher and majorities have decided it"
-        followers = {number for name in graph.since_fork(new, old) for number in graph.holders[name]}
-        followers |= {each.number for each in self.world.machines if not each.honest}
-        if len(followers - {machine.number}) <= len(before.contributors):
-            return "which ranks lower and has no more members"
-        return ""
+    def _lost_tokens(self, old: bytes, new: bytes) -> int:
+        if self.world.spec.distrusts_branches and self._graph.has_refused(new, old):
+            return 0
+        return self._graph.lead(old, new)

@@ -25,7 +25,7 @@ REPORT_ERROR_MAX = 0.05
 class Marks(BaseChecker):
     """The core's last merge has all earlier steps of the liveness phase's members, unless one of ``CAUSES`` applies.
 
-    In a run that combines branches, a fork is no such cause. In any other, the member must have reported the loss.
+    A fork is no such cause. Where strangers drop a branch, its members must have reported the loss.
     """
 
     name = "marks"
@@ -35,7 +35,7 @@ class Marks(BaseChecker):
         world: WorldView,
         report: ReportFailure,
         registry: MarkRegistry,
-        conservation: Conservation | None,
+        conservation: Conservation,
     ) -> None:
         super().__init__(world, report)
         self._conservation = conservation
@@ -71,7 +71,7 @@ class Marks(BaseChecker):
         self.hook(node.checkpoints.save).after(saved)
         self.hook(trainer.kill).after(lambda _: self._note_crash(machine))
         self.hook(host.adopted).after(lambda _, adoption: self._note_adoption(machine, node, adoption))
-        if self.world.spec.merge.newcomers or not self.world.spec.combines_branches:
+        if self.world.spec.merge.newcomers:
             self.hook(host.take).before(lambda *_, **__: self._check_report(machine, node))
             self.hook(trainer.learner.run_slice).before(lambda *_, **__: self._note_slice(machine, node))
 
@@ -128,7 +128,7 @@ class Marks(BaseChecker):
             erased = self._missing(machine, node) & ~before
             lost = int((erased & merged & ~self._excused["rejected"] & ~self._excused["interrupted"]).sum())
             self._dropped[number] += lost
-            if (erased & merged).any() or not node.spec.combines_branches:
+            if (erased & merged).any():
                 self._excused["dropped"] |= erased
             reported = host.progress.discarded["branch"] / node.spec.train.batch
             if (
@@ -162,8 +162,7 @@ class Marks(BaseChecker):
             self._due = self._registry.taken_by(*(each.number for each in self.honest() if each.wanted))
 
     def finished(self, now_s: float) -> None:
-        if self._conservation is not None:  # It has failed unless these losses had an excuse.
-            self._excused["interrupted"] |= self._conservation.lost
+        self._excused["interrupted"] |= self._conservation.lost  # It has failed unless these had an excuse.
         kept = np.all([self._in_head(number) for number in self.world.core], axis=0)
         missing = self._due & ~kept
         self._summary["steps_marked"] = float(self._due.sum())

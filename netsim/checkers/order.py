@@ -111,7 +111,7 @@ class Monotonic(BaseChecker):
         for what, value, earlier in zip(("step", "merge points", "participants"), now, before, strict=True):
             if value < earlier:
                 self.fail(f"{what} fell from {earlier} to {value}", number)
-        may_reopen = self.world.spec.rules.ranks_by_work and node.mode.schedule.is_final(now[1])
+        may_reopen = node.mode.schedule.is_final(now[1])
         self._counters[number] = now[0], 0 if may_reopen else now[1], now[2]
         self._participants[number] = max(self._participants.get(number, 0), now[2])
         self._incarnations[number] = max(self._incarnations[number], node.contact.registers.incarnation)

@@ -6,7 +6,7 @@ import statistics
 from collections import Counter, defaultdict
 from collections.abc import Iterator
 
-from gossamer.gossip.merge.messages import CommittedRecord, MergeRecord
+from gossamer.gossip.merge.messages import MergeRecord
 from gossamer.gossip.merge.rules.record import record_hash
 from gossamer.training.outer.unequal_steps import TOKEN_LEAD_AMONG_FRIENDS
 from gossamer.training.spec.run_spec import RunSpec
@@ -14,24 +14,16 @@ from gossamer.training.spec.run_spec import RunSpec
 
 class RecordGraph:
     def __init__(self, spec: RunSpec) -> None:
-        believes_speed = spec.rules.credits_all_steps and not spec.merge.newcomers
-        self._lead_max = TOKEN_LEAD_AMONG_FRIENDS if believes_speed else 2
+        self._lead_max = 2 if spec.merge.newcomers else TOKEN_LEAD_AMONG_FRIENDS
         self.records: dict[bytes, MergeRecord] = {}
         self.tokens: defaultdict[bytes, Counter[str]] = defaultdict(Counter)
         """Each member's capped tokens in a record, its ancestors and the branches that they combine."""
         self._dropped: defaultdict[bytes, Counter[str]] = defaultdict(Counter)
         """Those of the tokens that are not in the weights, because a combination has dropped their branch."""
-        self.holders: defaultdict[bytes, set[int]] = defaultdict(set)
-        """The machines that have stored each record."""
-        self._signers: dict[bytes, int] = {}
-        """The fewest acknowledgements with which each record was stored."""
 
-    def add(self, committed: CommittedRecord, machine: int) -> bool:
+    def add(self, record: MergeRecord) -> bool:
         """Return whether the record is new."""
-        record, signers = committed.record, len(committed.acknowledgements)
         name = record_hash(record)
-        self.holders[name].add(machine)
-        self._signers[name] = min(signers, self._signers.get(name, signers))
         if name in self.records:
             return False
         self.records[name] = record
@@ -86,20 +78,10 @@ class RecordGraph:
         """Return the part of the lead that is in the weights of ``head``."""
         return (self.tokens[head] - self.tokens[over] - (self._dropped[head] - self._dropped[over])).total()
 
-    def since_fork(self, head: bytes, other: bytes) -> set[bytes]:
-        """Return ``head`` and its ancestors, without ``other`` and its ancestors."""
-        return set(self._ancestry(head)).difference(self._ancestry(other))
-
     def _ancestry(self, name: bytes) -> Iterator[bytes]:
         while name in self.records:
             yield name
             name = self.records[name].parent
-
-    def has_majority(self, name: bytes) -> bool:
-        """Return whether most of the parent's roster were present, and as many signed."""
-        record = self.records[name]
-        voters = len(self.records[record.parent].roster) if record.parent in self.records else 0
-        return 2 * min(self._signers[name], voters - len(record.absent)) > voters
 
     @property
     def forks(self) -> int:

@@ -12,10 +12,7 @@ TRANSFERS_PER_REPAIR = 48
 
 
 class SharedHead(HealingChecker):
-    """While the liveness phase has no fault, all running members soon have one head, also those outside the core.
-
-    Recipes before 5 cannot repair every fork, so they are not checked.
-    """
+    """While the liveness phase has no fault, all running members soon have one head, also those outside the core."""
 
     name = "shared-head"
     metric = "heads_apart_s"
@@ -25,8 +22,7 @@ class SharedHead(HealingChecker):
         self._apart_since_s: dict[int, float] = {}
 
     def check(self, now_s: float) -> None:
-        repairs_forks = self.world.spec.rules.decides_forks_by_heads
-        if self.world.core and repairs_forks and is_fault_free(self.world, now_s, 0):
+        if self.world.core and is_fault_free(self.world, now_s, 0):
             self._compare_heads(now_s)
         else:
             self._apart_since_s.clear()

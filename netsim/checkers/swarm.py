@@ -43,7 +43,7 @@ TRANSFERS_PER_MERGE = 8
 """At real size, a member uploads up to two updates' bytes for a merge, and may get only a quarter of its link."""
 MERGES_TO_AGREE = 3
 FIRST_AGREEMENT_S = 3 * HEALED_S
-"""Frequent merges can outpace the redialing. The latest recipe has this long to connect, evaluate and combine."""
+"""Frequent merges can outpace the redialing. The core has this long to connect, evaluate and combine."""
 LAG_MERGES_MAX = 16
 TAKEN_OVER_S = 30.0
 """Once one member holds a merge, all must hold it within this time."""
@@ -291,8 +291,7 @@ class FinalAgreement(HealingChecker):
 
     def _is_reuniting(self, now_s: float) -> bool:
         has_agreed = self._agreed_s >= self._began_s
-        repairs_forks = self.world.spec.rules.decides_forks_by_heads
-        return repairs_forks and not has_agreed and now_s < self._began_s + FIRST_AGREEMENT_S
+        return not has_agreed and now_s < self._began_s + FIRST_AGREEMENT_S
 
     def finished(self, now_s: float) -> None:
         self.check(now_s)

@@ -183,7 +183,7 @@ class ExactUpdates(BaseChecker):
                     )
                 if error_feedback:
                     error = torch.from_numpy(expected) - wire.decode(data, len(expected))
-                    if spec.rules.drops_scale_rounding and isinstance(wire, Signs):
+                    if isinstance(wire, Signs):
                         error[error.abs() <= SCALE_ROUNDING * torch.from_numpy(expected).abs()] = 0.0
                     pending[result.update] = partition, error.to(residual_dtype).float().numpy()
 

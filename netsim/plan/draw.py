@@ -22,9 +22,7 @@ from gossamer.netsim.plan.shifts import QuietPeriod, Shift, draw_day, is_idle, q
 from gossamer.netsim.scenario import Fault, Range, Scenario
 from gossamer.netsim.world.attackers import ATTACKERS
 from gossamer.netsim.world.links import LinkModel
-from gossamer.training.spec.recipe_rules import RecipeNumber, rules_of
-from gossamer.training.spec.recommended import defaults_for
-from gossamer.training.spec.sections import Init, MergeSpec, NesterovSpec, OuterSpec
+from gossamer.training.spec.sections import Init, MergeSpec, OuterSpec
 
 
 @dataclass(frozen=True, slots=True)
@@ -59,7 +57,6 @@ class SeedPlan:
     outer: OuterSpec | None
     init: Init | None
     merge: MergeSpec | None
-    recipe: RecipeNumber | None
     job: schema.Job | None
     seed: int
     shifts: tuple[Shift, ...]
@@ -82,18 +79,10 @@ class SeedPlan:
     def apply_to(self, scenario: Scenario) -> Scenario:
         scenario = with_job(scenario, self.job, self.seed) if self.job else scenario
         run = scenario.run
-        if self.job and self.recipe not in (None, run.recipe):  # Earlier recipes have no stewards.
-            run = replace(run, stewards=msgspec.UNSET)
-        run = replace(run, recipe=self.recipe or run.recipe, outer=self._outer_of(scenario))
-        run = replace(run, init=self.init or run.init, merge=self.merge or run.merge)
+        run = replace(
+            run, outer=self.outer or run.outer, init=self.init or run.init, merge=self.merge or run.merge
+        )
         return replace(scenario, run=run, nodes=len(self.routers))
-
-    def _outer_of(self, scenario: Scenario) -> OuterSpec:
-        outer = self.outer or scenario.run.outer
-        adapts = isinstance(outer, NesterovSpec) and outer.variance_correction == "momentum"
-        if adapts and self.recipe and not rules_of(self.recipe).has_adaptive_momentum:
-            return msgspec.convert(defaults_for({"recipe": self.recipe})["outer"], NesterovSpec)
-        return outer
 
     def summary(self) -> dict[str, Any]:
         run: dict[str, Any] = {} if self.outer is None else {"outer": msgspec.to_builtins(self.outer)}
@@ -101,8 +90,6 @@ class SeedPlan:
             run["init"] = self.init
         if self.merge is not None:
             run["merge"] = msgspec.to_builtins(self.merge)
-        if self.recipe is not None:
-            run["recipe"] = self.recipe
         if self.job is not None:
             run["job"] = msgspec.to_builtins(self.job)
             run["swarm"] = {"routers": list(self.routers), "late": list(self.late_joins_s)}
@@ -191,7 +178,6 @@ def plan(scenario: Scenario, seed: int) -> SeedPlan:
         outer=generator(seed, "outer").choice(scenario.outers) if scenario.outers else None,
         init=generator(seed, "init").choice(scenario.inits) if scenario.inits else None,
         merge=generator(seed, "merge").choice(scenario.merges) if scenario.merges else None,
-        recipe=generator(seed, "recipe").choice(scenario.recipes) if scenario.recipes else None,
         job=job,
         seed=seed,
         shifts=shifts,

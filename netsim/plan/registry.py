@@ -98,8 +98,7 @@ def with_changes(scenario: Scenario, changes: Mapping[str, Any]) -> Scenario:
     if not changes:
         return scenario
     data = _without_defaults(scenario)
-    if scenario.run.rules.fills_defaults:
-        data["run"] = _relative_to_recipe(data["run"], msgspec.to_builtins(scenario.run))
+    data["run"] = _relative_to_defaults(data["run"], msgspec.to_builtins(scenario.run))
     for key, value in changes.items():
         _set_key(data, key, value)
     return _to_scenario(data, f"{scenario.name} with {', '.join(changes)} changed")
@@ -231,8 +230,8 @@ def _without_defaults(value: Any) -> Any:
     return plain
 
 
-def _relative_to_recipe(short: Table, full: Table) -> Table:
-    """Return the run ``short`` with exactly those keys of its recipe that have other values in ``full``."""
+def _relative_to_defaults(short: Table, full: Table) -> Table:
+    """Return the run ``short`` with exactly those keys of ``defaults_for`` that have other values in ``full``."""
     run = dict(short)
     for name, defaults in defaults_for(full).items():
         if not isinstance(defaults, dict):
@@ -241,7 +240,7 @@ def _relative_to_recipe(short: Table, full: Table) -> Table:
         own = run.get(name, {})
         same_kind = full[name].get("kind") == defaults.get("kind")
         run[name] = {
-            key: value
+            key: own.get(key, value)
             for key, value in full[name].items()
             if key == "kind" or (value != defaults[key] if same_kind and key in defaults else key in own)
         }

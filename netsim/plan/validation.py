@@ -279,12 +279,6 @@ def _shift_problems(scenario: Scenario) -> Iterator[Problem]:
         )
     if shifts.window_s and shifts.day_s > faults_end_s:
         yield _too_late("the end of the first day of shifts", shifts.day_s, faults_end_s)
-    if scenario.liveness.finish_after_s and not scenario.run.rules.finishes_on_request:
-        yield (
-            "its run cannot be finished on request",
-            "that needs recipe = 2 or later",
-            "leave out liveness.finish_after_s",
-        )
 
 
 def _mark_problems(scenario: Scenario) -> Iterator[Problem]:

@@ -8,7 +8,6 @@ import msgspec
 
 from benchmarks.quality.worth.workloads import HELD_OUT_BYTES, Workload, task_of, trainer_of
 from gossamer.training.spec.models import HuggingFaceSpec, LoraSpec
-from gossamer.training.spec.recipe_rules import LATEST
 from gossamer.training.spec.run_spec import RunSpec, spec_from_fields
 
 
@@ -45,7 +44,6 @@ SMOLLM2_360M = replace(
 def spec_of(workload: Workload, *, seed: int) -> RunSpec:
     fields = {
         "name": "adapters",
-        "recipe": LATEST,
         "seed": seed,
         "model": msgspec.to_builtins(workload.model),
         "data": {"source": workload.source, "held_out_bytes": HELD_OUT_BYTES},

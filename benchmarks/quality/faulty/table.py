@@ -34,7 +34,6 @@ from benchmarks.quality.faulty.swarms import Outcome, train
 from benchmarks.quality.trials import set_up_process, with_overrides
 from benchmarks.sim.experiments import replace_section
 from benchmarks.stored_results import ResultStore, StoredRow, probe_digest
-from gossamer.training.spec.recipe_rules import LATEST
 from gossamer.training.spec.run_spec import RunSpec, canonical_bytes
 
 RESULTS_FILE = Path("benchmarks/results/faulty-members.jsonl")
@@ -82,7 +81,7 @@ def measure(trials: Iterable[Trial], file: Path, jobs: int) -> dict[Trial, Outco
     missing = [trial for trial, key in keys.items() if store.get(key) is None]
     with ProcessPoolExecutor(jobs, get_context("spawn"), set_up_process) as pool:
         for trial, (outcome, cpu_s) in zip(missing, pool.map(Trial.run, missing), strict=True):
-            name = f"{trial.model}, {trial.case}, recipe {trial.spec().recipe}, seed {trial.seed}"
+            name = f"{trial.model}, {trial.case}, seed {trial.seed}"
             store.add(TrialRow(key=keys[trial], trial=name, outcome=outcome, cpu_s=round(cpu_s, 1)))
             print(
                 f"{name}: {outcome.loss:.4f} after {outcome.merges} merges ({cpu_s:.0f} s)",
@@ -132,16 +131,16 @@ def row_of(
 
 
 def table(
-    cases: Sequence[Case], models: Sequence[Model], seeds: range, file: Path, jobs: int, recipe: int
+    cases: Sequence[Case], models: Sequence[Model], seeds: range, file: Path, jobs: int
 ) -> tuple[str, bool]:
     trials = [
-        Trial(model, name, seed, (f"recipe={recipe}",))
+        Trial(model, name, seed)
         for seed in seeds
         for case in cases
         for model in models_of(case, models)
         for name in (case.name, reference_of(case))
     ]
-    outcomes = {trial._replace(changes=()): each for trial, each in measure(trials, file, jobs).items()}
+    outcomes = measure(trials, file, jobs)
     rows = [row_of(case, models, seeds, outcomes) for case in cases if models_of(case, models)]
     titles = {"scratch": "From scratch", "signs": "Shards of signs", "lora": "LoRA"}
     header = ["Swarm", "Rules", *map(titles.__getitem__, models), "Honest left out", "Faulty left out"]
@@ -185,7 +184,6 @@ def main() -> int:
     parser.add_argument("--only", nargs="+", choices=[case.name for case in CASES], default=PUBLISHED)
     parser.add_argument("--models", nargs="+", choices=MODELS, default=MODELS)
     parser.add_argument("--seeds", type=int, default=1)
-    parser.add_argument("--recipe", type=int, choices=range(4, LATEST + 1), default=LATEST)
     parser.add_argument("--blocking", type=int, metavar="SEEDS")
     parser.add_argument("-j", "--jobs", type=int, default=os.cpu_count() or 1)
     parser.add_argument("--kept", type=Path, default=RESULTS_FILE)
@@ -195,12 +193,7 @@ def main() -> int:
         return int(not count_blocked(arguments.blocking, arguments.kept, arguments.jobs))
     cases = [case for case in CASES if case.name in arguments.only]
     text, is_met = table(
-        cases,
-        arguments.models,
-        range(1, arguments.seeds + 1),
-        arguments.kept,
-        arguments.jobs,
-        arguments.recipe,
+        cases, arguments.models, range(1, arguments.seeds + 1), arguments.kept, arguments.jobs
     )
     print(text)
     if arguments.page:

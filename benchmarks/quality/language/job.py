@@ -68,7 +68,7 @@ class Job:
         return huggingface.inspect_config(Pretrained.read(self.folder).config, self.context)
 
     def fine_tune(self, rank: int) -> RunSpec:
-        """Return the plan for small data, which recipe 5 gave to all data."""
+        """Return the plan that small data gets, whatever the size of this data."""
         return self.with_length(self._draft(defaults.adapters_of_rank(rank)))
 
     def adapters(self, rank: int) -> RunSpec:

@@ -48,10 +48,10 @@ class Row:
     def spec(self, seed: int) -> RunSpec:
         if self.workload.conversations:
             return gpu_spec(self.workload, seed=seed)
-        return sized(_default_recipe(self.workload), self.workload, steps=self.workload.steps, seed=seed)
+        return sized(_default_spec(self.workload), self.workload, steps=self.workload.steps, seed=seed)
 
 
-def _default_recipe(workload: Workload) -> RunSpec:
+def _default_spec(workload: Workload) -> RunSpec:
     if isinstance(workload.model, GptSpec):
         return default_run("worth")
     return fine_tuning_run(

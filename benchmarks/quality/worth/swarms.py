@@ -46,7 +46,7 @@ def train(row: Row, spec: RunSpec) -> Outcome:
 
 
 def _probe_digest(row: Row) -> bytes:
-    """Return the digest of a miniature swarm with the row's recipe, whose members differ in speed."""
+    """Return the digest of a miniature swarm with the row's spec, whose members differ in speed."""
     tiny, spec = miniature(row.workload), miniature_spec(row.workload, row.spec(1))
     return probe_digest(_probe, Row(workload=tiny, variant="", title="", speeds=(1.0, 0.2, 0.2, 0.1)), spec)
 

@@ -141,10 +141,10 @@ def reading_spec(workload: Workload, *, batch: int) -> RunSpec:
     )
 
 
-def sized(recipe: RunSpec, workload: Workload, *, steps: int, seed: int) -> RunSpec:
-    """Return ``recipe`` with the workload's model, batch size and held-out data."""
+def sized(spec: RunSpec, workload: Workload, *, steps: int, seed: int) -> RunSpec:
+    """Return ``spec`` with the workload's model, batch size and held-out data."""
     sizes = [f"train.steps={steps}", f"train.batch={workload.batch}", f"data.held_out_bytes={HELD_OUT_BYTES}"]
-    return with_overrides(msgspec.structs.replace(recipe, model=workload.model, seed=seed), sizes)
+    return with_overrides(msgspec.structs.replace(spec, model=workload.model, seed=seed), sizes)
 
 
 class WorthTrainer(Trainer):
@@ -157,7 +157,7 @@ class WorthTrainer(Trainer):
 
 
 def trainer_of(workload: Workload, spec: RunSpec, task: Task, *, peer: str = "") -> WorthTrainer:
-    # The run's id would give every recipe another order of the data, and add noise to comparisons.
+    # The run's id would give every spec another order of the data, and add noise to comparisons.
     run = b"%d" % spec.seed
     trainer = WorthTrainer(spec, task, run=run, peer=peer)
     trainer.evaluated_bytes = workload.evaluated_bytes
