@@ -22,7 +22,7 @@ from gossamer.training.inner.language_task import LanguageTask
 from gossamer.training.models.adapters.lora import add_adapters
 from gossamer.training.models.forward.packed_inputs import PackedInputs, take_packed_inputs
 from gossamer.training.spec.models import HuggingFaceSpec, LoraSpec
-from gossamer.training.spec.run_spec import parse_run_spec
+from tests.netsim.plain_specs import plain_spec
 from tests.netsim.world.text_runs import small_corpus
 
 ROW = {row.name: row for row in ROWS}
@@ -133,7 +133,7 @@ def test_scaled_merges_cross_the_simulated_network(monkeypatch):
     monkeypatch.setattr(workloads, "_standard_library", lambda: corpus)
     tiny = replace(miniature(SCRATCH), steps=8)
     row = Row(workload=tiny, variant="", title="", speeds=(1.0, 1.0))
-    one_merge = workloads.sized(parse_run_spec(MERGING_ONCE), tiny, steps=8, seed=1)
+    one_merge = workloads.sized(plain_spec(MERGING_ONCE), tiny, steps=8, seed=1)
     plain, scaled = (swarms.train(replace(row, merged_values=values), one_merge) for values in (0, 10**7))
     assert scaled.loss == plain.loss
     # Each of two members sends half of its pseudo-gradient and half of the update.

@@ -16,20 +16,19 @@ from gossamer.netsim.world.determinism import SimClock, fast_sleep
 from gossamer.netsim.world.disk import SimDisk, real_disk_bytes
 from gossamer.netsim.world.network import LinkModel, open_sim_network
 from gossamer.netsim.world.world import LearnerFactory, SimMachine, World
-from gossamer.training.spec.recipe_rules import LATEST
 from gossamer.training.spec.run_spec import RunSpec, parse_run_spec, run_id
 from tests.conftest import deterministic_run
+from tests.netsim.plain_specs import plain_spec
 
-SPEC = parse_run_spec(f"""
+SPEC = parse_run_spec("""
 name = "checked"
-recipe = {LATEST}
 train.steps = 6000
 exchange.every_steps = 600
 merge.wait_s_max = 10
 merge.period_s = 15
 """)
-"""The recipe of ``train new``. At 0.1 s per step, it merges once a minute for ten minutes."""
-EXCHANGING = parse_run_spec("""
+"""The defaults of ``train new``. At 0.1 s per step, it merges once a minute for ten minutes."""
+EXCHANGING = plain_spec("""
 name = "checked"
 [train]
 steps = 6000
@@ -43,7 +42,7 @@ phases = [{ until = 1.0, merges = 10 }]
 wait_s_max = 10
 period_s = 15
 """)
-"""The same without a recipe: gossip exchanges, and plain averages on a fixed schedule."""
+"""The same with gossip exchanges, and plain averages on a fixed schedule."""
 STEP_S = 0.1
 LONG_STEP_S = 0.5
 """Steps are half the cost of a simulation, so tests that last minutes take longer ones."""

@@ -12,7 +12,6 @@ from gossamer.netsim.world.marks import MarkRegistry
 from gossamer.netsim.world.network import LinkModel, open_sim_network
 from gossamer.netsim.world.world import World, without_snapshots
 from gossamer.node.costs import Costs
-from gossamer.training.spec.recipe_rules import LATEST
 from gossamer.training.spec.run_spec import parse_run_spec, run_id
 from tests.conftest import deterministic_run
 
@@ -43,7 +42,6 @@ def simulate_marked(
     script,
     keys="",
     *,
-    recipe=LATEST,
     step_s=(1.0, 1.0, 1.0),
     every_steps=8,
     dimension=16384,
@@ -52,7 +50,7 @@ def simulate_marked(
 ):
     """Run ``script(swarm)`` after the first merge, and ``prepare(world)`` before it. ``keys`` extend the spec."""
     spec = parse_run_spec(
-        f'name = "unmerged"\nrecipe = {recipe}\nexchange.every_steps = {every_steps}\nouter.momentum = 0.0\n{keys}'
+        f'name = "unmerged"\nexchange.every_steps = {every_steps}\nouter.momentum = 0.0\n{keys}'
     )
     problem = QuadraticProblem(dimension=dimension, heterogeneity=0.3, learning_rate=1e-4)
     registry = quadratic_marks(1536, spec, dimension)

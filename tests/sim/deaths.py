@@ -21,28 +21,26 @@ from gossamer.netsim.world.queries import global_weights_of, have_one_head, heig
 from gossamer.netsim.world.trainer import trainer_of
 from gossamer.netsim.world.world import SimMachine, World, without_snapshots
 from gossamer.node.weights.mode import WeightsNode
-from gossamer.training.spec.recipe_rules import LATEST
 from gossamer.training.spec.run_spec import RunSpec, parse_run_spec
 from tests.netsim.checked_world import simulate
+from tests.netsim.plain_specs import plain_spec
 from tests.sim.step_counter import StepCounter
 
-SPEC = parse_run_spec(f"""
+SPEC = parse_run_spec("""
 name = "deaths"
-recipe = {LATEST}
 train.steps = 50
 exchange.every_steps = 17
-merge = {{ wait_s_max = 2, period_s = 3 }}
+merge = { wait_s_max = 2, period_s = 3 }
 """)
-ROTATING = parse_run_spec(f"""
+ROTATING = parse_run_spec("""
 name = "deaths"
-recipe = {LATEST}
 train.steps = 48
 exchange.every_steps = 8
 outer.shards = 4
-merge = {{ wait_s_max = 2, period_s = 3 }}
+merge = { wait_s_max = 2, period_s = 3 }
 """)
 """One rotation lies between its first and its last merge."""
-EXCHANGING = parse_run_spec("""
+EXCHANGING = plain_spec("""
 name = "deaths"
 [train]
 steps = 50
@@ -56,9 +54,9 @@ phases = [{ until = 1.0, merges = 2 }]
 wait_s_max = 2
 period_s = 3
 """)
-both_specs = pytest.mark.parametrize("spec", [SPEC, EXCHANGING], ids=["latest", "exchanges"])
+both_specs = pytest.mark.parametrize("spec", [SPEC, EXCHANGING], ids=["default", "exchanges"])
 all_specs = pytest.mark.parametrize(
-    "spec", [SPEC, ROTATING, EXCHANGING], ids=["latest", "shards", "exchanges"]
+    "spec", [SPEC, ROTATING, EXCHANGING], ids=["default", "shards", "exchanges"]
 )
 MACHINES = 3
 POLL_S = 0.1

@@ -3,9 +3,9 @@
 import trio
 
 from gossamer.netsim.world.queries import head_of, head_record_of, height_of
-from gossamer.training.spec.run_spec import parse_run_spec
+from tests.netsim.plain_specs import plain_spec
 
-SPEC = parse_run_spec("""
+SPEC = plain_spec("""
 name = "friends"
 init = "shared"
 [train]

@@ -26,7 +26,6 @@ from gossamer.gossip.membership.envelopes import OfferResult, register_key
 from gossamer.gossip.membership.members import MemberTable
 from gossamer.gossip.membership.messages import PACKED_REGISTER_BYTES_MAX, Heartbeat, SignedRegister
 from gossamer.gossip.membership.register_table import RegisterTable
-from gossamer.gossip.merge.history import catch_up
 from gossamer.gossip.merge.history.non_voters import NonVoters
 from gossamer.gossip.merge.messages import AcceptedRecord, Ballot, MergeRecord, Nack, PartitionResult
 from gossamer.gossip.merge.paxos import proposer
@@ -40,7 +39,6 @@ from gossamer.gossip.merge.rounds.attendance import Attendance
 from gossamer.gossip.merge.rounds.member import MergeMember
 from gossamer.gossip.merge.rules import combination, fork_choice, validation, weighting, work
 from gossamer.gossip.merge.rules import record as merge_record
-from gossamer.gossip.merge.rules.blob_sizes import MergeRules
 from gossamer.gossip.merge.rules.record import MergeRound
 from gossamer.gossip.messages import BlobRef
 from gossamer.node.state import persistent_state
@@ -451,17 +449,6 @@ def progress_lost_on_reunion() -> contextlib.AbstractContextManager[object]:
     return patch.object(adoption, "continues", lambda *_: False)
 
 
-def majority_yields() -> contextlib.AbstractContextManager[object]:
-    """Members yield to any branch of lower rank, and wait for the others to yield to theirs."""
-
-    async def examine(self: catch_up.MergeCatchUp, peer: PeerId, head: bytes) -> None:
-        newest = await self._fetcher.fetch_one(peer, head)
-        if newest and newest.record.participants_total < self._own.participants_total:
-            await self._move_to(await self._fetch_to_fork(peer, newest), {peer: head})
-
-    return patch.object(catch_up.MergeCatchUp, "_examine", examine)
-
-
 def dropped_branch_not_reported() -> contextlib.AbstractContextManager[object]:
     """A member gives up its branch without counting it."""
     return patch.object(NodeBranchHost, "_tokens_lost", lambda *_: 0)
@@ -470,11 +457,6 @@ def dropped_branch_not_reported() -> contextlib.AbstractContextManager[object]:
 def only_silence_is_absence() -> contextlib.AbstractContextManager[object]:
     """A voter that sends heartbeats is waited for forever."""
     return patch.object(NonVoters, "failed", lambda *_, **__: None)
-
-
-def finished_ranks_first() -> contextlib.AbstractContextManager[object]:
-    """A finished head supersedes any unfinished one."""
-    return patch.object(MergeRules, "ranks_as_finished", MergeRules.is_last_point)
 
 
 def any_end_holds() -> contextlib.AbstractContextManager[object]:

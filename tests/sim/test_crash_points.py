@@ -106,7 +106,7 @@ def test_trainer_can_die_while_the_node_resumes(seed) -> None:
         assert run_with_deaths(cut, trainer_death=death, spec=spec).problems == []
 
 
-@pytest.mark.parametrize("spec", [SPEC, ROTATING], ids=["latest", "shards"])
+@pytest.mark.parametrize("spec", [SPEC, ROTATING], ids=["default", "shards"])
 def test_no_step_is_lost_or_repeated_by_two_deaths_at_sampled_operations(spec) -> None:
     for operation in range(12, count_operations(1, 1, spec), 17):
         cut, death = power_cut_at(operation, "after"), TrainerDeath(operation // 2, RESTARTS_S[operation % 2])

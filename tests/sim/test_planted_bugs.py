@@ -9,7 +9,6 @@ from gossamer.netsim.plan.registry import parse_scenario
 from gossamer.netsim.results import Failure, SeedResult
 from gossamer.netsim.run.runner import run_seed
 from gossamer.netsim.scenario import Scenario
-from gossamer.training.spec.recipe_rules import LATEST
 from tests.netsim.checked_world import caught, simulate
 from tests.sim import departures, planted
 from tests.sim.planted import Plant
@@ -25,12 +24,8 @@ merge_every_s = 15
 [run]
 name = "planted"
 {run}
-[run.exchange]
-every_steps = 4
-fragments = 2
-[run.merge]
-wait_s_max = 5.0
-period_s = 30.0
+exchange = {{ every_steps = 4, fragments = 2 }}
+merge.wait_s_max = 5.0
 [machines]
 step_s = 0.5
 """
@@ -71,11 +66,18 @@ on = 1.0
 per_hour = 400
 for_s = [4, 10]
 """
-BY_UPDATES = """
-init = "shared"
-outer = { kind = "nesterov", rate = 0.7, momentum = 0.5, wire = "e3m0" }
+PLAIN = """
+optimizer.kind = "adamw"
+schedule.preset = "constant"
+merge.robust = false
 """
-RECIPE = f"recipe = {LATEST}"
+BY_WEIGHTS = f"""{PLAIN}
+init = "per-peer"
+outer.kind = "none"
+"""
+BY_UPDATES = f"""{PLAIN}
+outer = {{ rate = 0.7, momentum = 0.5, wire = "e3m0", variance_correction = false, scale_with_swarm = false }}
+"""
 KILLS = """
 [learner]
 dimension = 8192
@@ -88,7 +90,7 @@ on = 1.0
 per_hour = 300
 for_s = [1, 5]
 """
-SHARDS = f"{RECIPE}\nouter.shards = 4"
+SHARDS = "outer.shards = 4"
 FAR_APART = """
 [network]
 latency_s = 0.2
@@ -106,7 +108,7 @@ class Bug:
     world: str = ""
     seconds: int = 45
     """Virtual duration, long enough for one of the first seeds to expose the bug."""
-    run: str = ""
+    run: str = BY_WEIGHTS
     """Extra TOML for the run spec."""
     first_seed: int = 0
     """The first seed to try. Lower seeds do not expose the bug."""
@@ -138,8 +140,8 @@ BUGS = [
     Bug(planted.live_weights_left_behind, "rebase"),
     Bug(planted.resumption_disabled, "conservation", KILLS, seconds=90, run=SHARDS),
     Bug(planted.dead_contribution_counted_twice, "conservation", KILLS, seconds=90, run=SHARDS),
-    Bug(planted.progress_dropped, "lost-work", FAR_APART, seconds=60, run=RECIPE),
-    Bug(planted.member_never_planned, "lost-work", seconds=240, run=RECIPE),
+    Bug(planted.progress_dropped, "lost-work", FAR_APART, seconds=60, run=""),
+    Bug(planted.member_never_planned, "lost-work", seconds=240, run=""),
     Bug(planted.old_checkpoints_deleted_first, "checkpoints", CRASHES, seconds=75, first_seed=3),
     Bug(planted.honest_peer_banned, "honest-not-banned", STALLS, seconds=90),
 ]

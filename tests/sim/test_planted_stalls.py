@@ -33,10 +33,6 @@ FRIEND_FINISHES_OFFLINE = replace(
     liveness=scenario.LivenessSpec(last_s=200, core=1),
     expect=(scenario.ExpectSpec(metric="finished_share", at_most=0),),
 )
-STRANGER_FINISHES_OFFLINE = replace(
-    FRIEND_FINISHES_OFFLINE, jobs=(scenario.Job(share_data=True, public=True),), recipes=(5,)
-)
-"""From recipe 6, the founder is a steward, and may end the run alone."""
 
 
 @pytest.mark.parametrize(
@@ -44,11 +40,10 @@ STRANGER_FINISHES_OFFLINE = replace(
     [
         (planted.only_silence_is_absence, ONE_OF_TWO_AILS, {"expect", "marks"}),
         (planted.any_end_holds, FRIEND_FINISHES_OFFLINE, {"combinations"}),
-        (planted.finished_ranks_first, STRANGER_FINISHES_OFFLINE, {"agreement-at-the-end", "fork-choice"}),
     ],
-    ids=["absence", "combination", "rank"],
+    ids=["absence", "combination"],
 )
-def test_earlier_rule_fails_the_campaign(plant, world, checkers):
+def test_planted_rule_fails_the_campaign(plant, world, checkers):
     assert run_seed(world, 0, emit=lambda line: None).failures == []
     with plant():
         assert checkers & {failure.checker for failure in run_seed(world, 0, emit=lambda line: None).failures}

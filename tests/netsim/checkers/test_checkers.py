@@ -125,7 +125,7 @@ async def asked_to_stop_again(world: World) -> None:
     await world.leave(1)
 
 
-OLDER_KINDS = {"weights": OFTEN, "updates": BY_UPDATES, "streamed": STREAMED}
+OTHER_KINDS = {"weights": OFTEN, "updates": BY_UPDATES, "streamed": STREAMED}
 SCRIPTS = (no_faults, crashes_and_restarts, bit_rot, a_long_partition, a_full_disk, asked_to_stop_again)
 
 
@@ -144,10 +144,10 @@ def test_checkers_are_silent_under_tolerated_faults(script: Script) -> None:
             id=f"{script.__name__}-{kind}",
         )
         for place, script in enumerate(SCRIPTS)
-        for number, (kind, spec) in enumerate(OLDER_KINDS.items())
+        for number, (kind, spec) in enumerate(OTHER_KINDS.items())
     ],
 )
-def test_checkers_are_silent_with_older_methods(script: Script, spec: RunSpec) -> None:
+def test_checkers_are_silent_with_other_methods(script: Script, spec: RunSpec) -> None:
     """Each kind of merge runs with one script. The other combinations are marked ``slow``."""
     assert simulate(script, spec=spec) == []
 

@@ -6,7 +6,6 @@ import msgspec
 import pytest
 import trio
 
-from gossamer.gossip.merge.messages import REJOIN_PROTOCOL
 from gossamer.gossip.merge.paxos.departures import DEPARTURES
 from gossamer.netsim.world.queries import is_merging
 from gossamer.training.spec.defaults import default_run
@@ -180,36 +179,6 @@ def test_a_damaged_departure_is_assumed_to_have_been_announced():
         await wait_for_full_merge(world, 30)
 
     run(script, 2)
-
-
-class OlderVersion:
-    """Makes the nodes of one machine ignore departures and not serve the rejoin protocol."""
-
-    def __init__(self, number):
-        self.number = number
-
-    def started(self, machine):
-        if machine.number == self.number:
-            node, serve = machine.node, machine.node.contact.swarm.serve
-            node.mode.merger.status_changed = lambda peer, status: None
-            node.contact.swarm.serve = lambda name, *args, **kwargs: (
-                name == REJOIN_PROTOCOL or serve(name, *args, **kwargs)
-            )
-
-    def stopped(self, machine, how):
-        pass
-
-
-def test_member_that_ignores_departures_delays_neither_stop_nor_return():
-    async def script(world):
-        world.observers.append(OlderVersion(0))
-        await start_and_merge(world)
-        await world.leave(2)
-        await wait_for_two_merges(world, 0, PROMPTLY_S)
-        await world.start(2)
-        await wait_for_full_merge(world, PROMPTLY_S)
-
-    run(script, 3)
 
 
 def test_late_joiner_contributes_without_warnings():

@@ -10,7 +10,6 @@ import torch
 import trio
 from hypothesis import given
 from hypothesis import strategies as st
-from msgspec.structs import replace
 
 from gossamer.common.limits import Limits
 from gossamer.common.size_policy import UNSCALED
@@ -27,7 +26,6 @@ from gossamer.netsim.checkers.order import Agreement
 from gossamer.netsim.checkers.swarm import FinalAgreement
 from gossamer.netsim.world.disk import SimDisk
 from gossamer.training.outer.averaging import weighted_average
-from gossamer.training.spec.recipe_rules import LATEST
 from tests.gossip.merge.world import CheapSigner, peer_named
 from tests.netsim.checked_world import SPEC
 
@@ -202,16 +200,14 @@ def test_core_must_stay_converged_until_the_end(
     assert what is None or what in failures[0][1]
 
 
-@pytest.mark.parametrize(("recipe", "fails_at_s"), [(4, 20), (5, 90), (LATEST, 90)])
-def test_frequent_merges_leave_time_to_repair_a_fork_from_before_the_phase(recipe, fails_at_s, failures):
+def test_frequent_merges_leave_time_to_repair_a_fork_from_before_the_phase(failures):
     world = world_of(2)
-    world.spec = replace(SPEC, recipe=recipe)
     world.core = (0, 1)
     for machine in world.machines:
         machine.weights_node = SimpleNamespace(mode=StubMode())
     checker = FinalAgreement(world, lambda *failure: failures.append(failure), healing_s_max=0.0)
     merger = world.machines[0].weights_node.mode.merger
-    for now_s in range(fails_at_s + 1):
+    for now_s in range(91):
         assert not failures
         merger.head, merger.head_height = b"apart", now_s // 5
         checker.sample(now_s)

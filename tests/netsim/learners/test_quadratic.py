@@ -22,9 +22,10 @@ from gossamer.training.inner.learner import Learner
 from gossamer.training.inner.trainer import CheckpointError
 from gossamer.training.outer.averaging import weighted_average
 from gossamer.training.outer.mixing import check_peer_values
-from gossamer.training.spec.run_spec import parse_run_spec, run_id
+from gossamer.training.spec.run_spec import run_id
+from tests.netsim.plain_specs import plain_spec
 
-SPEC = parse_run_spec('name = "parabola"\n[exchange]\nfragments = 2\n')
+SPEC = plain_spec('name = "parabola"\n[exchange]\nfragments = 2\n')
 SHARED = msgspec.structs.replace(SPEC, init="shared")
 RUN = run_id(SPEC)
 NOISY = QuadraticProblem()

@@ -20,7 +20,6 @@ from gossamer.node.home.hours import Hours
 from gossamer.node.model.service import facts_of
 from gossamer.training.one_byte.coordinates import values_of
 from gossamer.training.spec.defaults import for_shared_data
-from gossamer.training.spec.recipe_rules import LATEST
 from gossamer.training.spec.shared_data import SharedDataSpec
 from tests.netsim.one_byte.swarms import all_finish, nodes
 from tests.training.one_byte.adapters import TinyRun
@@ -152,9 +151,8 @@ async def test_the_result_is_measured_once_and_again_after_a_late_member(tiny, a
         assert losses[0] != losses[1]
 
 
-@pytest.mark.parametrize(("recipe", "shown"), [(LATEST, "paused"), (4, "finished")])
-async def test_nobody_waits_for_a_paused_member_which_stays_up_to_date(tiny, autojump_clock, recipe, shown):
-    async with world(tiny, replace(tiny.changed(steps=10), recipe=recipe), 2, step_s=3.0) as sim:
+async def test_nobody_waits_for_a_paused_member_which_stays_up_to_date(tiny, autojump_clock):
+    async with world(tiny, tiny.changed(steps=10), 2, step_s=3.0) as sim:
         first, second = await sim.start_all()
         async with supervised(tiny, second):
             await trio.sleep(12)
@@ -165,7 +163,7 @@ async def test_nobody_waits_for_a_paused_member_which_stays_up_to_date(tiny, aut
             assert (second.phase, status_of(second).pause.stage) == ("paused", "paused")
             assert 0 < second.step == second.checkpoints.step < 10
             assert second.mode.learner.digest() == first.mode.learner.digest()
-            assert (status_of(first).peers[0].phase, first.problems()) == (shown, [])
+            assert (status_of(first).peers[0].phase, first.problems()) == ("paused", [])
             second.pause.cancel()
             await second.mode.wait_finished()
             assert (second.step, len(await all_finish(sim, within_s=60))) == (10, 1)

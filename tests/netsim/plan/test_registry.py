@@ -193,8 +193,8 @@ def test_overrides_are_parsed_as_toml() -> None:
     assert SCENARIO.nodes == 8
 
 
-def test_overrides_of_a_recipe_survive_later_ones() -> None:
-    """These values differ from the recipe's, but equal the defaults of a spec without a recipe."""
+def test_overrides_of_the_defaults_survive_later_ones() -> None:
+    """These values differ from the recommended ones, but equal the defaults of the spec's classes."""
     first = changed(
         "run.exchange.every_steps=5", "run.init=per-peer", "run.outer.kind=none", of=load_scenario("ideal")
     )

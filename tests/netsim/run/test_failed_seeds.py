@@ -1,13 +1,11 @@
 """Campaign seeds that once failed still pass."""
 
 import pytest
-from msgspec.structs import replace
 
 from gossamer.netsim.plan.registry import load_scenario
 from gossamer.netsim.run.runner import run_seed
 
-CAMPAIGN = replace(load_scenario("users-swarm-test"), recipes=(5,))
-"""The recipe is part of the run's id, which decides the order of proposers. These seeds failed under recipe 5."""
+CAMPAIGN = load_scenario("users-swarm-test")
 SEEDS = {
     65005: "a large model restarts from an old checkpoint",
     65069: "a member trains on while an earlier offer is merged",
@@ -18,43 +16,43 @@ SEEDS = {
 }
 
 
+def failures_of(seed):
+    return run_seed(CAMPAIGN, seed, emit=lambda line: None).failures
+
+
 @pytest.mark.parametrize("seed", SEEDS, ids=[text.replace(" ", "-") for text in SEEDS.values()])
 def test_seed_passes(seed):
-    assert run_seed(CAMPAIGN, seed, emit=lambda line: None).failures == []
-
-
-def run_latest(seed):
-    return run_seed(load_scenario("users-swarm-test"), seed, emit=lambda line: None).failures
+    assert failures_of(seed) == []
 
 
 def test_an_earlier_offer_is_not_mistaken_for_a_final_one_of_equal_weight():
-    assert run_latest(140038) == []
+    assert failures_of(140038) == []
 
 
 def test_a_member_alone_merges_again_after_a_flipped_bit_has_destroyed_its_merge():
-    assert run_latest(150022) == []
+    assert failures_of(150022) == []
 
 
 def test_a_restarted_member_awaits_its_weights_although_the_next_merge_has_no_quorum():
-    assert run_latest(150045) == []
+    assert failures_of(150045) == []
 
 
 def test_an_owners_rounding_errors_do_not_hold_back_its_later_steps():
-    assert run_latest(150082) == []
+    assert failures_of(150082) == []
 
 
 @pytest.mark.sweep
 @pytest.mark.parametrize("seed", [140011, 159049])
 def test_an_offer_that_only_another_branch_has_merged_is_at_worst_repeated(seed):
     """The member has kept those steps as unmerged, and no longer has the slot when the branches are combined."""
-    others = [each for each in run_latest(seed) if not each.what.startswith("has lost 0 steps and repeated")]
+    others = [each for each in failures_of(seed) if not each.what.startswith("has lost 0 steps and repeated")]
     assert others == []
 
 
 def test_a_member_whose_only_merge_is_damaged_offers_its_weights_to_the_first_round():
-    assert run_latest(170057) == []
+    assert failures_of(170057) == []
 
 
 @pytest.mark.system
 def test_the_count_of_dropped_steps_is_at_worst_one_short():
-    assert {each.what for each in run_latest(170055)} <= {"reports 13 dropped steps, but has lost 14"}
+    assert {each.what for each in failures_of(170055)} <= {"reports 13 dropped steps, but has lost 14"}

@@ -26,7 +26,6 @@ from gossamer.node.weights.exchanges.plugin import PeerExchanges
 from gossamer.node.weights.mode import WeightsNode
 from gossamer.p2p.streams import protocols
 from gossamer.p2p.transport import PeerId
-from gossamer.training.spec.recipe_rules import LATEST
 from gossamer.training.spec.schedules import Schedule
 from gossamer.training.spec.sections import PHASE_MERGES_MAX
 
@@ -395,10 +394,9 @@ def test_seed_chooses_the_outer_optimizer_and_init() -> None:
 # --- machines ---------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize("recipe", [2, LATEST])
-def test_merges_after_most_members_return_count_as_progress(recipe: int) -> None:
-    """With recipe 2 their shorter branch wins. With recipe 3 they continue the survivor's, and lag behind it."""
-    smaller = {"nodes": 5, "fault.0.count": 4, "machines.step_s": 2.0, "run.recipe": recipe}
+def test_merges_after_most_members_return_count_as_progress() -> None:
+    """They continue the survivor's branch, and lag behind it."""
+    smaller = {"nodes": 5, "fault.0.count": 4, "machines.step_s": 2.0}
     lines = lines_of(with_changes(load_scenario("all-but-one"), smaller), 0, until_s=720)
     assert result_of(lines).failures == []
 

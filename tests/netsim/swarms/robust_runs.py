@@ -3,11 +3,11 @@
 from gossamer.netsim.world.queries import head_of, head_record_of, height_of
 from gossamer.node.daemon.control.describe import describe
 from gossamer.node.model.requests import ModelFacts
-from gossamer.training.spec.run_spec import parse_run_spec
 from tests.netsim.checked_world import simulate
+from tests.netsim.plain_specs import plain_spec
 from tests.sim.departures import until
 
-PRIVATE = parse_run_spec("""
+PRIVATE = plain_spec("""
 name = "robust"
 init = "shared"
 [train]

@@ -11,13 +11,14 @@ from gossamer.netsim.world.determinism import SimClock
 from gossamer.netsim.world.network import open_sim_network
 from gossamer.netsim.world.world import LearnerFactory, SimMachine, World
 from gossamer.node.costs import Costs
-from gossamer.training.spec.run_spec import RunSpec, parse_run_spec, run_id
+from gossamer.training.spec.run_spec import RunSpec, run_id
 from tests.conftest import deterministic_run
+from tests.netsim.plain_specs import plain_spec
 
 HONEST = 4
 COSTS = Costs(step_s=0.2)
 
-SPEC = parse_run_spec("""
+SPEC = plain_spec("""
 name = "besieged"
 [train]
 steps = 60

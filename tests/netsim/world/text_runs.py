@@ -9,9 +9,9 @@ from gossamer.netsim.world.queries import last_merge_of
 from gossamer.netsim.world.world import World
 from gossamer.node.weights.mode import WeightsNode
 from gossamer.training.data.batches.corpus import Corpus
-from gossamer.training.spec.run_spec import parse_run_spec
+from tests.netsim.plain_specs import plain_spec
 
-SPEC = parse_run_spec("""
+SPEC = plain_spec("""
 name = "small-world"
 [model]
 layers = 2

@@ -146,25 +146,6 @@ def test_a_spike_that_stops_the_merges_is_reported_with_a_way_back():
     run(script, 1)
 
 
-def test_an_earlier_recipe_names_a_good_merge_and_repairs_nothing():
-    async def script(world):
-        (node,) = await trained(world)
-        before = loss(node)
-        destabilize([node])
-        await until(lambda: spike_warnings(node), 2 * REPAIR_S)
-        await merges([node], 20, 300)
-        assert not rollbacks(node)
-        good = node.mode.defense.rollbacks.kept.last_good_height
-        assert f"gossamer merge rollback {good}" in spike_warnings(node)[0]
-        assert "--remaining --which best --learning-rate" in spike_warnings(node)[0]
-        destabilize([node], safe_rate_factor=1.0)
-        await node.mode.vote_rollback(good)
-        await until(lambda: loss(node) < before + FAR_NATS / 2 and rollbacks(node) == [good], 20)
-        assert rate_factors([node]) == {1.0}
-
-    run(script, 1, replace(FRIENDS, recipe=5))
-
-
 @pytest.mark.parametrize(
     ("spec", "bad"), [(FRIENDS, 1), (PUBLIC, 1), (PUBLIC, 0)], ids=["friend", "stranger", "steward"]
 )
@@ -246,4 +227,4 @@ def test_a_model_with_room_for_one_merge_keeps_the_good_one():
         assert "gossamer merge rollback 8" in spike_warnings(node)[0]
 
     scale = Scale(1_700_000_000, problem.dimension)
-    run(script, 1, replace(checked_world.SPEC, recipe=5), problem=problem, scale=scale, step_s=10)
+    run(script, 1, checked_world.SPEC, problem=problem, scale=scale, step_s=10)

@@ -19,7 +19,6 @@ from gossamer.netsim.world.queries import (
 )
 from gossamer.netsim.world.trainer import trainer_of
 from gossamer.training.spec.defaults import for_strangers
-from gossamer.training.spec.recipe_rules import LATEST
 from tests.netsim.checked_world import merging_every, simulate
 from tests.sim.departures import height, until
 
@@ -42,9 +41,7 @@ async def founder_and_two_volunteers(world):
     return founder, *volunteers
 
 
-@pytest.mark.sweep
-@pytest.mark.parametrize("recipe", [LATEST, 3])
-def test_pair_goes_on_without_a_full_disk_and_takes_it_back(recipe):
+def test_pair_goes_on_without_a_full_disk_and_takes_it_back():
     async def script(world):
         healthy, sick = await world.start_all()
         await until(lambda: height(world, 1) == 2, 60)
@@ -58,7 +55,7 @@ def test_pair_goes_on_without_a_full_disk_and_takes_it_back(recipe):
         assert not healthy.mode.merger.warning
         assert not discarded_tokens_of(sick)
 
-    run(script, replace(FRIENDS, recipe=recipe))
+    run(script)
 
 
 def test_pair_goes_on_without_a_hung_device():
@@ -181,8 +178,6 @@ def test_newcomers_begin_a_young_run_again_if_its_only_holder_is_gone():
 
 
 def test_home_with_a_record_but_not_its_weights_merges_again():
-    """Version 0.3 could store a record while it stopped."""
-
     async def script(world):
         founder, friend = await world.start_all()
         await until(lambda: height(world, 1) == 2, 60)
@@ -199,14 +194,12 @@ def test_home_with_a_record_but_not_its_weights_merges_again():
         ) == 1
         assert lost not in friend.mode.merge_chain().records()
 
-    run(script, replace(FRIENDS, recipe=3))
+    run(script)
 
 
-@pytest.mark.parametrize(
-    ("recipe", "seed"), [(5, FRIENDS.seed), (5, 2), *((LATEST, seed) for seed in range(4))]
-)
-def test_member_with_ruined_weights_returns_to_the_global_ones_after_one_refusal(recipe, seed):
-    """The run's id decides who owns the sum. With recipe 5 and seed 2, it is the sick member."""
+@pytest.mark.parametrize("seed", range(4))
+def test_member_with_ruined_weights_returns_to_the_global_ones_after_one_refusal(seed):
+    """The run's id decides who owns the sum."""
 
     async def script(world):
         healthy, sick = await world.start_all()
@@ -217,7 +210,7 @@ def test_member_with_ruined_weights_returns_to_the_global_ones_after_one_refusal
         assert progress.merges_missed == 1
         await until(lambda: contributors(healthy) == 2, 60)
 
-    run(script, replace(FRIENDS, recipe=recipe, seed=seed), checked=False)
+    run(script, replace(FRIENDS, seed=seed), checked=False)
 
 
 def test_hung_volunteer_does_not_join_the_electorate_that_replaces_the_only_voter():

@@ -28,8 +28,9 @@ from gossamer.node.costs import Costs
 from gossamer.node.status import WeightsDownload
 from gossamer.node.weights.merging import retention
 from gossamer.node.weights.mode import WeightsMode, WeightsNode
-from gossamer.training.spec.run_spec import parse_run_spec, run_id
+from gossamer.training.spec.run_spec import run_id
 from tests.conftest import deterministic_run
+from tests.netsim.plain_specs import plain_spec
 from tests.netsim.world.text_runs import until
 
 MEMBERS = 5
@@ -42,7 +43,7 @@ UPDATES_RETAINED = 4
 MERGES_BEFORE = UPDATES_RETAINED + 1
 """More merges than members retain updates for, so that a newcomer must fetch the full state."""
 SLOWDOWN_MAX = 1.3
-SPEC = parse_run_spec("""
+SPEC = plain_spec("""
 name = "joining"
 init = "shared"
 [train]

@@ -13,12 +13,13 @@ from gossamer.netsim.world.determinism import SimClock
 from gossamer.netsim.world.network import LinkModel, open_sim_network
 from gossamer.netsim.world.queries import merge_count_of
 from gossamer.netsim.world.world import World
-from gossamer.training.spec.run_spec import parse_run_spec, run_id
+from gossamer.training.spec.run_spec import run_id
 from tests.conftest import deterministic_run
+from tests.netsim.plain_specs import plain_spec
 from tests.netsim.world.text_runs import until
 
 INTERVAL_S, POINTS, HEAD_START = 10.0, 20, 8
-SPEC = parse_run_spec("""
+SPEC = plain_spec("""
 name = "lagging"
 init = "shared"
 train = { steps = 8000 }

@@ -1,8 +1,6 @@
 """A volunteer in a public run waits instead of training on a branch that would be dropped."""
 
-import pytest
 import trio
-from msgspec.structs import replace
 
 from gossamer.gossip.membership.states import STUCK
 from gossamer.netsim.checkers.base import Hook
@@ -10,7 +8,6 @@ from gossamer.netsim.learners.quadratic import QuadraticProblem
 from gossamer.netsim.world.queries import have_one_head, head_of, wait_for_height
 from gossamer.node.weights.volunteering import ALONE_S, AWAY_S
 from gossamer.training.spec.defaults import for_strangers
-from gossamer.training.spec.recipe_rules import LATEST
 from tests.netsim.checked_world import merging_every, simulate, with_merge
 from tests.sim.departures import contributors, height, until
 
@@ -131,8 +128,7 @@ def test_founder_that_wakes_up_does_not_report_that_it_is_stuck():
     simulate(script, machines=1, spec=PUBLIC, step_s=3, checked=False)
 
 
-@pytest.mark.parametrize("recipe", [LATEST, 4])
-def test_only_voter_serves_its_last_merge_until_a_volunteer_holds_it(recipe):
+def test_only_voter_serves_its_last_merge_until_a_volunteer_holds_it():
     async def script(world):
         founder = await world.start(0)
         await until(lambda: height(world, 0), 60)
@@ -148,4 +144,4 @@ def test_only_voter_serves_its_last_merge_until_a_volunteer_holds_it(recipe):
         await until(lambda: not volunteer.mode.merger.is_behind, 1)
 
     problem = QuadraticProblem(dimension=1 << 15)
-    assert simulate(script, machines=2, spec=replace(PUBLIC, recipe=recipe), step_s=3, problem=problem) == []
+    assert simulate(script, machines=2, spec=PUBLIC, step_s=3, problem=problem) == []

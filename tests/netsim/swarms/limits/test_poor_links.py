@@ -6,7 +6,6 @@ import dataclasses
 
 import pytest
 import trio
-from msgspec import UNSET
 from msgspec.structs import replace
 
 from gossamer.cli.views.status import status_text
@@ -24,8 +23,6 @@ from gossamer.netsim.world.queries import (
 from gossamer.netsim.world.world import World
 from gossamer.node.status import EMPTY_STATUS
 from gossamer.training.spec.defaults import for_strangers
-from gossamer.training.spec.recipe_rules import LATEST
-from gossamer.training.spec.sections import AdamWSpec
 from tests.netsim.checked_world import merging_every
 from tests.netsim.swarms.poor_links import PROBLEM, STEP_S, lost_tokens, merges_during, run, tuning
 
@@ -59,8 +56,7 @@ def test_pair_without_a_good_path_merges_through_a_common_neighbour(route):
     run(script, for_strangers(tuning()), machines=3)
 
 
-@pytest.mark.parametrize("recipe", [LATEST, None])
-def test_equally_slow_links_make_merges_longer_and_lose_nothing(recipe):
+def test_equally_slow_links_make_merges_longer_and_lose_nothing():
     async def script(world: World) -> None:
         set_uplinks(world, *[UPLINK / 2] * 3)
         nodes = await world.start_all()
@@ -70,17 +66,10 @@ def test_equally_slow_links_make_merges_longer_and_lose_nothing(recipe):
         )
         complete = [len(record.contributors) == 3 for record in records]
         # A member may sit out the second merge, while the others have yet to report their equally slow uplinks.
-        assert all(complete[2:]) if recipe else 2 * sum(complete) > len(records)
+        assert all(complete[2:])
         assert lost_tokens(nodes) == 0
 
-    spec = for_strangers(tuning())
-    run(
-        script,
-        spec if recipe else replace(spec, recipe=UNSET, optimizer=AdamWSpec()),
-        machines=3,
-        problem=LARGER,
-        checked=False,
-    )
+    run(script, for_strangers(tuning()), machines=3, problem=LARGER, checked=False)
 
 
 def test_slow_uplink_hands_its_steps_over_and_does_not_set_the_pace():

@@ -15,10 +15,10 @@ from gossamer.netsim.world.world import World
 from gossamer.node.costs import Costs
 from gossamer.node.node import rate_limiter_for
 from gossamer.node.state.checkpoints import FOLDER
-from gossamer.training.spec.run_spec import parse_run_spec
 from tests.gossip.merge.waiting import wait_adopted
 from tests.netsim import checked_world
 from tests.netsim.checked_world import SPEC, simulate
+from tests.netsim.plain_specs import plain_spec
 
 BY_UPDATES = """
 name = "slow"
@@ -49,7 +49,7 @@ def test_merges_wait_for_slow_steps() -> None:
             assert len(record.record.contributors) == len(nodes), f"merge {record.record.height}"
             record = chain.get(record.record.parent)
 
-    spec = parse_run_spec(BY_UPDATES.format(steps=30, every=10))
+    spec = plain_spec(BY_UPDATES.format(steps=30, every=10))
     assert simulate(script, machines=3, spec=spec, checked=False) == []
 
 
@@ -94,7 +94,7 @@ def test_newcomer_joins_over_a_slow_link(monkeypatch: pytest.MonkeyPatch) -> Non
         with trio.fail_after(2 * takes_s):
             await wait_adopted(newcomer.mode.merger, 1)
 
-    spec = parse_run_spec(BY_UPDATES.format(steps=300, every=3))
+    spec = plain_spec(BY_UPDATES.format(steps=300, every=3))
     assert (
         simulate(script, machines=3, spec=spec, checked=False, problem=QuadraticProblem(dimension=dimension))
         == []

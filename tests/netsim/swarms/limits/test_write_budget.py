@@ -6,15 +6,12 @@ import pytest
 
 from gossamer.netsim.world.disk import SimDisk
 from gossamer.node.estimates.write_budget import DAY_S, WriteBudget
-from gossamer.training.spec.recipe_rules import LATEST
 from gossamer.training.spec.run_spec import parse_run_spec
 from tests.netsim.checked_world import simulate
 from tests.netsim.swarms.adaptive_runs import ADAPTIVE, LARGER, merges_with, run_to_end, set_speeds
 
 STEPS = 600
-SPEC = parse_run_spec(
-    f"recipe = {LATEST}" + ADAPTIVE.format(steps=STEPS).replace("[merge]", "[merge]\nrobust = false")
-)
+SPEC = parse_run_spec(ADAPTIVE.format(steps=STEPS).replace("[merge]", "[merge]\nrobust = false"))
 
 
 async def run_with(world, *budgets):

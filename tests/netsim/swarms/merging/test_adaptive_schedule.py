@@ -13,9 +13,8 @@ from gossamer.netsim.world.trainer import trainer_of
 from gossamer.netsim.world.world import World
 from gossamer.node.home.config import UPLINK_SHARE
 from gossamer.node.home.traffic_count import LIMITS, Allowance
-from gossamer.training.spec.recipe_rules import LATEST
-from gossamer.training.spec.run_spec import parse_run_spec
 from tests.netsim.checked_world import simulate
+from tests.netsim.plain_specs import plain_spec
 from tests.netsim.swarms.adaptive_runs import (
     ADAPTIVE,
     LARGER,
@@ -27,7 +26,7 @@ from tests.netsim.swarms.adaptive_runs import (
     set_speeds,
 )
 
-SPEC = parse_run_spec(ADAPTIVE.format(steps=STEPS))
+SPEC = plain_spec(ADAPTIVE.format(steps=STEPS))
 UPLINK = 80_000
 
 
@@ -86,7 +85,7 @@ def test_member_short_of_its_last_step_stops_training_at_the_final_merge():
         await slow.mode.wait_finished()
         assert slow.step == slow.checkpoints.step == step < 40
 
-    assert simulate(script, machines=2, spec=parse_run_spec(ADAPTIVE.format(steps=40))) == []
+    assert simulate(script, machines=2, spec=plain_spec(ADAPTIVE.format(steps=40))) == []
 
 
 def test_survivors_finish_after_a_crash():
@@ -137,7 +136,7 @@ def test_the_runs_budget_holds_and_slows_only_a_run_that_needs_more(budget: int,
             len(records),
         )
 
-    spec = replace(SPEC, recipe=LATEST, schedule=replace(SPEC.schedule, traffic_bytes_max=budget))
+    spec = replace(SPEC, schedule=replace(SPEC.schedule, traffic_bytes_max=budget))
     assert simulate(script, machines=3, spec=spec, checked=False, problem=LARGER) == []
 
 

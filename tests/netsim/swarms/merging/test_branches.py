@@ -27,23 +27,19 @@ from gossamer.node.weights.branches.lineage import tokens_trained
 from gossamer.node.weights.branches.means import BranchMeans
 from gossamer.training.data.sharing import SharedReader
 from gossamer.training.inner.learner import SliceReport
-from gossamer.training.spec.recipe_rules import LATEST
 from gossamer.training.spec.run_spec import parse_run_spec, run_id
 from tests.conftest import deterministic_run
 from tests.sim.departures import until
 
-SPEC = parse_run_spec(f"""
+SPEC = parse_run_spec("""
 name = "branches"
-recipe = {LATEST}
 outliers = "keep"
 train.steps = 4000
 exchange.every_steps = 4
-merge = {{ wait_s_max = 10, period_s = 5 }}
-outer = {{ momentum = 0.0, wire = "fp32", variance_correction = false }}
+merge = { wait_s_max = 10, period_s = 5 }
+outer = { momentum = 0.0, wire = "fp32", variance_correction = false }
 """)
-RELEASED = replace(SPEC, recipe=2)
 STRANGERS = replace(SPEC, merge=replace(SPEC.merge, newcomers="earned"))
-RELEASED_STRANGERS = replace(STRANGERS, recipe=4)
 SHORT_MEMORY = dataclasses.replace(DEFAULT_LIMITS, merge_records_kept=8, merge_records_kept_max=8)
 MARK, LANES, BATCH = 1e-4, 8, SPEC.train.batch
 ADA, BO, CY = range(3)
@@ -221,8 +217,7 @@ def test_minutes_of_two_members_do_not_replace_hours_of_one():
     run(script, [2, 2, 2])
 
 
-@pytest.mark.parametrize("spec", [SPEC, RELEASED], ids=["latest", "recipe 2"])
-def test_members_that_were_only_away_continue_from_the_latest_merge(spec):
+def test_members_that_were_only_away_continue_from_the_latest_merge():
     async def script(friends):
         await friends.world.leave(BO)
         await friends.world.leave(CY)
@@ -236,18 +231,17 @@ def test_members_that_were_only_away_continue_from_the_latest_merge(spec):
         assert friends.kept(ADA) > 0.95
         assert friends.dropped() == [0, 0, 0]
 
-    run(script, [2, 2, 2], spec)
+    run(script, [2, 2, 2])
 
 
-@pytest.mark.parametrize("spec", [SPEC, RELEASED], ids=["latest", "recipe 2"])
-def test_a_finished_model_is_not_replaced_by_a_branch_with_more_merges(spec):
+def test_a_finished_model_is_not_replaced_by_a_branch_with_more_merges():
     async def script(friends):
         await friends.split(1, 400)
         assert all(mode.has_final_merge() for mode in friends.modes)
         assert friends.kept(ADA) > 0.5
-        assert friends.kept(BO) > 0.2 if spec is SPEC else friends.dropped()[BO] > 0
+        assert friends.kept(BO) > 0.2
 
-    run(script, [0.5, 3], replace(spec, train=replace(spec.train, steps=300)))
+    run(script, [0.5, 3], replace(SPEC, train=replace(SPEC.train, steps=300)))
 
 
 def test_a_stranger_that_has_finished_alone_returns_to_the_others():
@@ -291,19 +285,19 @@ def test_a_dropped_branch_is_counted_announced_kept_and_read_again(limits, log_e
         with pytest.raises(GossamerError, match="no branch with the number 2"):
             await branch_weights(ada.runtime.disk, 2, trainer_of(ada).in_background)
 
-    run(script, [2, 2], RELEASED, limits)
+    run(script, [2, 2], STRANGERS, limits)
 
 
-def test_one_member_yields_to_two_however_old_the_fork_is():
+def test_one_stranger_yields_to_two_however_old_the_fork_is():
     async def script(friends):
         await friends.split(1, 600)
         assert friends.dropped() == [pytest.approx(friends.steps[ADA], rel=0.1), 0, 0]
 
-    run(script, [2, 8, 8], RELEASED)
+    run(script, [2, 8, 8], STRANGERS)
 
 
 @pytest.mark.parametrize("count", [1, 2])
-def test_strangers_of_recipe_4_heal_without_averaging_unchecked_weights(count):
+def test_strangers_without_held_out_data_heal_without_averaging_unchecked_weights(count):
     async def script(friends):
         await friends.split(count, 200)
         first, last = friends.kept(0), friends.kept(3)
@@ -311,7 +305,7 @@ def test_strangers_of_recipe_4_heal_without_averaging_unchecked_weights(count):
         assert count == 2 or last > 0.2
         assert friends.dropped()[0 if first < last else 3] > 80
 
-    run(script, [2] * 4, RELEASED_STRANGERS)
+    run(script, [2] * 4, STRANGERS)
 
 
 @pytest.mark.parametrize(("shorter", "longer"), [(ADA, BO), (BO, ADA)])
@@ -368,14 +362,13 @@ def test_no_step_is_taken_between_the_evaluations_of_two_branches(monkeypatch):
     run(script, [2, 2], loss=lambda own, other: 1.0)
 
 
-@pytest.mark.parametrize(("recipe", "comparisons"), [(LATEST, 1), (4, 2)])
-def test_sides_reunite_although_the_evaluation_is_slow(recipe, comparisons, slow_comparisons):
+def test_sides_reunite_although_the_evaluation_is_slow(slow_comparisons):
     async def script(friends):
         await friends.cut(1, 60)
         await until(lambda: len({mode.merger.head for mode in friends.modes}) == 1, 400)
-        assert len(slow_comparisons) == comparisons
+        assert len(slow_comparisons) == 1
 
-    run(script, [4, 4], replace(SPEC, recipe=recipe), limits=DEFAULT_LIMITS)
+    run(script, [4, 4], limits=DEFAULT_LIMITS)
 
 
 def test_a_downloaded_branch_is_combined_after_its_member_has_left(slow_comparisons):
@@ -512,4 +505,4 @@ def test_a_lasting_split_is_a_problem_on_both_sides():
         for mode in friends.modes:
             assert any("two models" in text and "gossamer join" in text for text in mode.problems())
 
-    run(script, [2, 2], RELEASED_STRANGERS, DEFAULT_LIMITS)
+    run(script, [2, 2], STRANGERS, DEFAULT_LIMITS)

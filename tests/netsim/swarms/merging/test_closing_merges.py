@@ -3,7 +3,6 @@
 import pytest
 import torch
 import trio
-from msgspec import UNSET
 from msgspec.structs import replace
 
 from gossamer.gossip.merge.rules.blob_sizes import Precision
@@ -13,7 +12,6 @@ from gossamer.netsim.world.queries import global_weights_of, have_one_model, hea
 from gossamer.netsim.world.trainer import trainer_of
 from gossamer.netsim.world.world import without_snapshots
 from gossamer.training.spec.defaults import default_run, for_strangers
-from gossamer.training.spec.recipe_rules import LATEST
 from gossamer.training.spec.sections import ScheduleSpec
 from tests.netsim.checked_world import simulate
 from tests.netsim.swarms.adaptive_runs import limit_uplinks
@@ -89,19 +87,16 @@ def test_result_of_a_member_alone_is_what_it_trained(preset, snapshots, leaves):
     assert simulate(script, machines=1, spec=spec_with(60, preset), problem=PROBLEM, checked=snapshots) == []
 
 
-@pytest.mark.parametrize(
-    ("recipe", "public", "low", "high"),
-    [(LATEST, False, 0, 1e-5), (LATEST, True, 0, 1e-5), (UNSET, False, 0.2, 1)],
-)
-def test_single_merge_is_the_mean_of_the_members_progress(recipe, public, low, high):
+@pytest.mark.parametrize("public", [False, True])
+def test_single_merge_is_the_mean_of_the_members_progress(public):
     async def script(world):
         changes = track_progress(world)
         nodes = await world.start_all()
         nodes[1].mode.train_alone()  # Both must take the same number of steps.
         await finish(nodes)
-        assert low <= error_of(nodes[0], world, sum(changes) / 2) < high
+        assert error_of(nodes[0], world, sum(changes) / 2) < 1e-5
 
-    spec = replace(spec_with(60, "final-only", variance_correction=False, warmup=0.0), recipe=recipe)
+    spec = spec_with(60, "final-only", variance_correction=False, warmup=0.0)
     assert simulate(script, machines=2, spec=for_strangers(spec) if public else spec, problem=PROBLEM) == []
 
 

@@ -11,11 +11,11 @@ from gossamer.netsim.learners.quadratic import QuadraticProblem
 from gossamer.netsim.world.queries import last_merge_of
 from gossamer.node.estimates.write_sizes import WRITTEN_EVERY
 from gossamer.node.weights.drivers import SLICE_S
-from gossamer.training.spec.run_spec import parse_run_spec
 from tests.netsim.checked_world import simulate
+from tests.netsim.plain_specs import plain_spec
 from tests.netsim.world.text_runs import until
 
-SPEC = parse_run_spec("""
+SPEC = plain_spec("""
 name = "frequent"
 init = "shared"
 [train]

@@ -6,8 +6,8 @@ import trio
 from gossamer.netsim.world.gathering import starting_together
 from gossamer.netsim.world.queries import global_weights_of, have_one_model, last_merge_of, live_weights_of
 from gossamer.netsim.world.trainer import trainer_of
-from gossamer.training.spec.run_spec import parse_run_spec
 from tests.netsim.checked_world import simulate
+from tests.netsim.plain_specs import plain_spec
 
 RUN = """
 name = "methods"
@@ -42,4 +42,4 @@ def test_a_swarm_ends_with_one_better_model(method):
         assert len(last_merge_of(nodes[0]).contributors) == 3
         assert learner.evaluate(global_weights_of(nodes[0])) < initial_loss
 
-    assert simulate(script, machines=3, spec=parse_run_spec(RUN + METHODS[method])) == []
+    assert simulate(script, machines=3, spec=plain_spec(RUN + METHODS[method])) == []

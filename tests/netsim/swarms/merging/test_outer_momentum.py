@@ -1,4 +1,4 @@
-"""With recipe 3, the outer momentum follows from the owners' reports, and no minority of them can steer it."""
+"""The outer momentum follows from the owners' reports, and no minority of them can steer it."""
 
 import pytest
 from msgspec import UNSET
@@ -12,13 +12,13 @@ from gossamer.training.outer import partitions
 from gossamer.training.outer.state import outer_optimizer_of
 from gossamer.training.outer.swarm_scaling import momentum_share
 from gossamer.training.spec.defaults import for_strangers
-from gossamer.training.spec.recipe_rules import LATEST
-from gossamer.training.spec.run_spec import SpecError, parse_run_spec
+from gossamer.training.spec.run_spec import parse_run_spec
 from tests.netsim.swarms.robust_runs import head, merges, run, start
 from tests.sim.departures import until
 
-TOML = f'name = "momentum"\nrecipe = {LATEST}\ntrain.steps = 6000\nexchange.every_steps = 20\n'
+TOML = 'name = "momentum"\ntrain.steps = 6000\nexchange.every_steps = 20\n'
 SPEC = parse_run_spec(TOML)
+RESCALED = "outer.variance_correction = true"
 
 
 def momentum_of(node):
@@ -105,19 +105,14 @@ def test_a_closing_merge_is_the_plain_mean():
     assert (closing.rate, closing.momentum_factor) == (1, 0)
 
 
-def test_older_recipes_cannot_select_it():
-    with pytest.raises(SpecError, match="recipe = 3"):
-        parse_run_spec('name = "old"\nrecipe = 2\nouter.variance_correction = "momentum"')
-
-
 @pytest.mark.parametrize(
     ("toml", "members", "warnings"),
     [
-        ("recipe = 2", 2, 0),
-        ("recipe = 2", 4, 1),
-        ("recipe = 2\nouter.rate = 0.4\nouter.momentum = 0.8", 4, 0),
-        ('recipe = 2\nmodel.kind = "huggingface"', 16, 0),
-        (f"recipe = {LATEST}", 16, 0),
+        (RESCALED, 2, 0),
+        (RESCALED, 4, 1),
+        (f"{RESCALED}\nouter.rate = 0.4\nouter.momentum = 0.8", 4, 0),
+        ('model.kind = "huggingface"', 16, 0),
+        ("", 16, 0),
     ],
 )
 def test_an_unstable_outer_step_is_reported_once(toml, members, warnings, log_entries):

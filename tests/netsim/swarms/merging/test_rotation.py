@@ -34,11 +34,11 @@ def merged_steps(swarm, node):
 
 
 @pytest.mark.parametrize(
-    ("recipe", "keys"),
-    [(5, FOUR_SHARDS), (4, "outer.streaming = true\nexchange.fragments = 4")],
+    "keys",
+    [FOUR_SHARDS, "outer.streaming = true\nexchange.fragments = 4"],
     ids=["shards", "streaming"],
 )
-def test_paused_member_contributes_to_each_shard(recipe, keys):
+def test_paused_member_contributes_to_each_shard(keys):
     async def script(swarm):
         await swarm.merges(3)
         swarm.world.pause(LAST)
@@ -47,7 +47,7 @@ def test_paused_member_contributes_to_each_shard(recipe, keys):
             merged_steps(swarm, swarm.node(LAST))
         assert merged_steps(swarm, swarm.node(LAST)) == swarm.taken(LAST)
 
-    rotating(script, keys, recipe=recipe, is_large=True)
+    rotating(script, keys, is_large=True)
 
 
 @pytest.mark.parametrize("is_mid_merge", [True, False])

@@ -12,7 +12,8 @@ from gossamer.netsim.world.world import World
 from gossamer.node.costs import Costs
 from gossamer.training.data.batches.labelled import Examples, LabelledData
 from gossamer.training.inner.trainer import Trainer
-from gossamer.training.spec.run_spec import parse_run_spec, run_id
+from gossamer.training.spec.run_spec import run_id
+from tests.netsim.plain_specs import plain_spec
 
 STEPS, BATCH, INPUTS, CLASSES = 200, 4, 16, 4
 SPEC = f"""
@@ -57,7 +58,7 @@ class Swarm:
     """One machine for each of ``data``. ``seen`` lists the examples that they train on, in order."""
 
     def __init__(self, data, speeds=None, spec=SPEC):
-        self.spec, self.data, self.seen = parse_run_spec(spec), data, []
+        self.spec, self.data, self.seen = plain_spec(spec), data, []
         self.speeds = speeds or [1] * len(data)
 
     def _trainer(self, machine):

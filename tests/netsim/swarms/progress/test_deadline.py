@@ -2,11 +2,10 @@
 
 import pytest
 import trio
-from msgspec.structs import replace
 
 from gossamer.common.errors import GossamerError
 from gossamer.netsim.world.trainer import trainer_of
-from tests.netsim.checked_world import SPEC, merging_every, simulate
+from tests.netsim.checked_world import EXCHANGING, merging_every, simulate
 from tests.netsim.swarms.node_status import status_of
 
 RUN = merging_every(12, step_s=2)
@@ -50,12 +49,12 @@ def test_run_ends_at_the_earliest_time_that_half_agree_to():
     assert simulate(script, machines=3, spec=RUN, step_s=2) == []
 
 
-def test_run_of_a_released_recipe_refuses_a_deadline():
+def test_run_with_a_fixed_schedule_refuses_a_deadline():
     async def script(world):
         with pytest.raises(GossamerError, match="deadline"):
             (await world.start(0)).mode.request_finish(cancel=False, in_s=60)
 
-    assert simulate(script, machines=1, spec=replace(SPEC, recipe=3)) == []
+    assert simulate(script, machines=1, spec=EXCHANGING) == []
 
 
 def test_early_end_does_not_distort_the_reported_pace():

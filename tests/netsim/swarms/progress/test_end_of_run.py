@@ -27,7 +27,6 @@ from gossamer.training.models.pretrained import Pretrained
 from gossamer.training.publish.model_card import BaseModel, ModelCard, write_card
 from gossamer.training.publish.model_folder import write_model
 from gossamer.training.spec.models import HuggingFaceSpec
-from gossamer.training.spec.recipe_rules import LATEST
 from gossamer.training.spec.run_spec import load_run_spec, run_id
 from tests.netsim.swarms.node_status import status_of
 from tests.netsim.swarms.progress.shared_data_runs import BATCH, SPEC, Swarm, data_of
@@ -35,11 +34,14 @@ from tests.sim.departures import until
 from tests.training.tiny_models import VOCABULARY, tokenizer
 
 STEPS = 100
-OLDER = SPEC.replace('"every"', '"adaptive"').replace("steps = 200", f"steps = {STEPS}")
-RECIPE = f"recipe = {LATEST}\n" + OLDER.replace("every_steps = 20", "every_steps = 10")
+ADAPTIVE = (
+    SPEC.replace('"every"', '"adaptive"')
+    .replace("steps = 200", f"steps = {STEPS}")
+    .replace("every_steps = 20", "every_steps = 10")
+)
 
 
-def swarm_of(*speeds, spec=RECIPE):
+def swarm_of(*speeds, spec=ADAPTIVE):
     """Each member has data of its own, which lasts for one epoch."""
     return Swarm([data_of(STEPS * BATCH, seed + 1) for seed in range(len(speeds))], speeds, spec)
 
@@ -68,7 +70,7 @@ def test_majority_waits_for_a_slow_members_data():
         assert settled_tokens_of(slow) >= STEPS * BATCH
         return record_of(fast)
 
-    record = swarm_of(0.5, 0.5, 0.1, spec=RECIPE.replace("every_steps = 10", "every_steps = 2")).run(script)
+    record = swarm_of(0.5, 0.5, 0.1, spec=ADAPTIVE.replace("every_steps = 10", "every_steps = 2")).run(script)
     assert [0.97 <= member.epochs <= 1.25 for member in record.members] == [True] * 3
     assert not record.finished_without
 
@@ -80,7 +82,7 @@ def test_a_far_slower_member_is_awaited_only_on_request_and_both_learn_the_cost(
         await until(lambda: slow.step >= 5, 100)
         assert (fast.step < STEPS / 2) == bool(limit)
 
-    spec = RECIPE.replace("[train]", f"[train]\n{limit}")
+    spec = ADAPTIVE.replace("[train]", f"[train]\n{limit}")
     swarm_of(0.3, 0.02, spec=spec).run(script)
     warnings = [entry["event"] for entry in log_entries if entry["event"].startswith("the run ")]
     assert all(text in warning for warning in warnings)
@@ -110,7 +112,7 @@ def test_a_member_that_stays_paused_is_given_up():
         assert not has_unmerged_steps(slow)
         return record_of(fast)
 
-    record = swarm_of(0.5, 0.1, spec=RECIPE.replace("[train]", "[train]\nslowdown_max = 6")).run(script)
+    record = swarm_of(0.5, 0.1, spec=ADAPTIVE.replace("[train]", "[train]\nslowdown_max = 6")).run(script)
     assert min(member.epochs for member in record.members) < 0.2
     assert not record.finished_without
 
@@ -151,8 +153,7 @@ def test_half_of_the_members_can_finish_sooner():
     swarm_of(0.5, 0.5, 0.1).run(script)
 
 
-@pytest.mark.parametrize("spec", [RECIPE, OLDER], ids=["latest", "no recipe"])
-def test_members_that_lose_each_other_finish_and_say_so(spec):
+def test_members_that_lose_each_other_finish_and_say_so():
     async def script(world):
         nodes = await world.start_all()
         await until(lambda: settled_tokens_of(nodes[1]), 100)
@@ -162,11 +163,11 @@ def test_members_that_lose_each_other_finish_and_say_so(spec):
             record = record_of(node)
             assert record.finished_without == [other.contact.local[-8:]]
             assert min(member.epochs for member in record.members) < 0.6
-        with pytest.raises(GossamerError, match="already finished" if spec == RECIPE else "on request"):
+        with pytest.raises(GossamerError, match="already finished"):
             node.mode.request_finish(cancel=False)
         return record
 
-    record = swarm_of(0.5, 0.2, spec=spec + "[merge]\nperiod_s = 5.0\nwait_s_max = 10.0").run(script)
+    record = swarm_of(0.5, 0.2, spec=ADAPTIVE + "[merge]\nperiod_s = 5.0\nwait_s_max = 10.0").run(script)
     card = ModelCard(run="run", run_id="", data="", tokens=1, record=record)
     text = write_card(card, HuggingFaceSpec(), BaseModel(), adapter=False, chats=False)
     assert "finished the run without" in text

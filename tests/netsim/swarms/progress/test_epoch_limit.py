@@ -9,7 +9,6 @@ import pytest
 import trio
 from msgspec.structs import replace
 
-from gossamer.gossip.membership.messages import DataClaim
 from gossamer.gossip.reputation import ROUTINE
 from gossamer.netsim.learners.quadratic import Quadratic, QuadraticProblem
 from gossamer.netsim.world import adversaries
@@ -19,15 +18,12 @@ from gossamer.netsim.world.queries import have_one_head
 from gossamer.netsim.world.trainer import trainer_of
 from gossamer.netsim.world.world import World
 from gossamer.node.costs import Costs
-from gossamer.node.progress.readings import Reading
 from gossamer.node.weights.pacing import epoch_limit
-from gossamer.node.weights.pacing.reported_epochs import ReportedEpochs
 from gossamer.node.weights.status import remaining_s
 from gossamer.training.data.sharing import SharedReader
 from gossamer.training.inner.optimizers import learning_rate
 from gossamer.training.spec.defaults import for_strangers
 from gossamer.training.spec.pretraining import pretraining_outer
-from gossamer.training.spec.recipe_rules import LATEST
 from gossamer.training.spec.recommended import LINEAR_DECAY
 from gossamer.training.spec.run_spec import parse_run_spec, run_id
 from gossamer.training.spec.shared_data import EXTRA_READING_POWER
@@ -37,10 +33,9 @@ STEPS, BATCH, STEP_S = 600, 4, 0.5
 SEQUENCES = STEPS * BATCH
 
 
-def spec_with(epochs, more="", recipe=LATEST):
+def spec_with(epochs, more=""):
     return parse_run_spec(f"""
 name = "shared"
-recipe = {recipe}
 train = {{ steps = {STEPS}, batch = {BATCH} }}
 exchange.every_steps = 10
 merge.wait_s_max = 10
@@ -126,10 +121,9 @@ def test_a_swarm_reads_more_in_proportion_to_its_added_speed(speeds, most, epoch
     assert 0.97 <= len(seen) / SEQUENCES / epochs <= 1.1
 
 
-@pytest.mark.parametrize(("recipe", "counted"), [(4, 6), (LATEST, 4)])
-def test_a_stranger_with_six_times_the_speed_counts_as_far_as_it_is_believed(recipe, counted):
-    seen = read_in(for_strangers(spec_with(1, recipe=recipe)), [3, 0.5, 0.5])
-    assert 0.98 <= len(seen) / SEQUENCES * (counted + 2) / 8 <= 1.1
+def test_a_stranger_with_six_times_the_speed_counts_as_far_as_it_is_believed():
+    seen = read_in(for_strangers(spec_with(1)), [3, 0.5, 0.5])
+    assert 0.98 <= len(seen) / SEQUENCES * (4 + 2) / 8 <= 1.1
 
 
 @pytest.mark.parametrize("fault", ["full disk", "cut off"])
@@ -158,8 +152,7 @@ def test_false_token_counts_shorten_a_public_run_only_within_limits():
     assert len(seen) / SEQUENCES == pytest.approx(4 / 7, rel=0.1)
 
 
-@pytest.mark.parametrize(("recipe", "batches"), [(3, 8 / 3), (LATEST, 4 / 3)])
-def test_the_gain_is_what_slow_members_add_to_the_batch_of_a_fast_one(recipe, batches):
+def test_the_gain_is_what_slow_members_add_to_the_batch_of_a_fast_one():
     gains = []
 
     async def script(world):
@@ -170,8 +163,8 @@ def test_the_gain_is_what_slow_members_add_to_the_batch_of_a_fast_one(recipe, ba
             gains.extend(trainer_of(node).swarm_gain for node in nodes)
         return nodes
 
-    read_in(spec_with(1, recipe=recipe), [12, 2, 2], script)
-    assert statistics.median(gains) == pytest.approx(batches**0.5, abs=0.15)
+    read_in(spec_with(1), [12, 2, 2], script)
+    assert statistics.median(gains) == pytest.approx((4 / 3) ** 0.5, abs=0.15)
 
 
 @pytest.mark.parametrize("ends_in_s", [None, 60])
@@ -266,21 +259,3 @@ def test_the_time_remaining_counts_all_members():
         return nodes
 
     read_in(spec_with(1), [1] * 4, script)
-
-
-@pytest.mark.parametrize(("recipe", "lead"), [(3, 4), (4, 8)])
-def test_a_false_report_counts_for_a_bounded_speed(recipe, lead):
-    spec = for_strangers(spec_with(1, recipe=recipe))
-    limit = ReportedEpochs(spec, SEQUENCES)
-
-    def reading(peer, read, steps_per_s):
-        return Reading(
-            peer, DataClaim(digest=bytes(32), sequences=1, read=read, positions=[]), steps_per_s, 1.0
-        )
-
-    for second in range(11):
-        honest = [reading(peer, second * BATCH, 1.0) for peer in "ab"]
-        lies = [reading(peer, second * 10**9, 1e9) for peer in ("voter", *"wxyz")]
-        limit.update([*honest, *lies], reached_step=0, now_s=second, newcomers=set("wxyz"))
-    assert limit.step == pytest.approx(10 * (2 + 5 * lead))
-    assert limit.steps_per_s == pytest.approx(2 + 5 * lead)

@@ -1,7 +1,7 @@
 """Merges between full nodes under crashes, network partitions, stragglers, late joins, wrong sums and rival
 proposers.
 
-Each seed selects a swarm size, a merge format (two in three use the recipe of ``train new``), and
+Each seed selects a swarm size, a merge format (two in three use the defaults of ``train new``), and
 the faults injected around the first of two merges. All
 checkers run: results must be bit-identical, each parent has one merge record unless part of the swarm was
 unreachable for a long time, and nothing leaks. Every running member must end up with the second merge, so a
@@ -33,7 +33,7 @@ from gossamer.training.spec.sections import (
 )
 from tests.netsim.checked_world import EXCHANGING, merging_every, simulate, with_merge
 
-OLDER_FORMS: tuple[OuterSpec, ...] = (
+OTHER_FORMS: tuple[OuterSpec, ...] = (
     PlainOuterSpec(),
     NesterovSpec(wire="e3m0", warmup=0.5),
     NesterovSpec(wire="int8", streaming=True),
@@ -70,7 +70,7 @@ class Trial:
         rng = random.Random(seed)
         kinds = tuple(rng.sample(KINDS, rng.randint(1, 3)))
         spec = two_merge_spec(
-            rng.choice(OLDER_FORMS) if seed % 3 == 2 else None,
+            rng.choice(OTHER_FORMS) if seed % 3 == 2 else None,
             replicas=2 if "lie" in kinds else rng.randint(1, 2),
         )
         return cls(seed, kinds, rng.randint(3, 7), spec)
@@ -212,18 +212,18 @@ def tapped(call: Callable[..., object], event: Callable[[], None]) -> Callable[.
     return tap
 
 
-def two_merge_spec(older: OuterSpec | None, *, replicas: int) -> RunSpec:
-    """Return a run spec with two merges. It has the current recipe, unless an ``older`` outer optimizer is given."""
-    if older is None:
+def two_merge_spec(outer: OuterSpec | None, *, replicas: int) -> RunSpec:
+    """Return a run spec with two merges. It has the default algorithm, unless an ``outer`` optimizer is given."""
+    if outer is None:
         spec = with_merge(merging_every(FIRST_S), replicas=replicas)
         return msgspec.structs.replace(spec, train=msgspec.structs.replace(spec.train, steps=600))
     return msgspec.structs.replace(
         EXCHANGING,
-        init="shared" if older == OLDER_FORMS[1] else "per-peer",
+        init="shared" if outer == OTHER_FORMS[1] else "per-peer",
         train=TrainSpec(steps=600),
         schedule=ScheduleSpec(preset="custom", phases=(PhaseSpec(until=1.0, merges=2),)),
         merge=msgspec.structs.replace(EXCHANGING.merge, replicas=replicas),
-        outer=older,
+        outer=outer,
     )
 
 
