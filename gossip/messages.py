@@ -23,7 +23,7 @@ Count = Annotated[int, Meta(ge=0, le=2**53)]
 Label = Annotated[str, Meta(max_length=64)]
 
 BLOB_BYTES_MAX = 1 << 33
-"""Fits the largest model in fp32. Earlier releases accept 1 GiB, which is enough for the runs that they support."""
+"""Fits the largest model in fp32."""
 REPAIRS_MAX = 3
 """The most loss spikes that a run repairs by itself."""
 Repairs = Annotated[int, Meta(ge=1, le=REPAIRS_MAX)]

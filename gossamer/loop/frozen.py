@@ -1,8 +1,7 @@
 """Compares the frozen parameters of members, because adapters for different base models must not be merged.
 
-Each group of tensors has a fingerprint of 8 bytes. From recipe 2 on, it holds four random projections, which rounding
-to fp16 or bf16 barely changes. Earlier runs have a hash of the values in bf16. Of a quantized tensor only the name
-counts, because its bits depend on the GPU.
+Each group of tensors has a fingerprint of 8 bytes: four random projections, which rounding to fp16 or bf16 barely
+changes. Of a quantized tensor only the name counts, because its bits depend on the GPU.
 """
 
 from __future__ import annotations
@@ -17,9 +16,7 @@ from torch import Tensor
 
 from gossamer.loop.discovery import FoundTensor, ModelError
 from gossamer.loop.ranks import whole
-from gossamer.training.codecs.codec import memory_of
 from gossamer.training.spec.models import FROZEN_GROUPS_MAX
-from gossamer.training.spec.recipe_rules import RecipeRules
 
 BLOCK, ROW, PROJECTIONS = 1 << 22, 1 << 11, 4
 TOLERANCE = 0.006
@@ -30,15 +27,12 @@ VALUE_MAX = 1e4
 class FrozenFingerprints:
     """All ranks must create it if a tensor is sharded."""
 
-    def __init__(self, frozen: Sequence[FoundTensor], rules: RecipeRules) -> None:
+    def __init__(self, frozen: Sequence[FoundTensor]) -> None:
         ordered, count = sorted(frozen, key=lambda each: each.name), min(len(frozen), FROZEN_GROUPS_MAX)
         self._groups = [
             ordered[len(ordered) * k // count : len(ordered) * (k + 1) // count] for k in range(count)
         ]
-        self._own = [
-            _project(group) if rules.projects_frozen_tensors else (_hash(group), None)
-            for group in self._groups
-        ]
+        self._own = [_project(group) for group in self._groups]
 
     @property
     def digests(self) -> tuple[str, ...]:
@@ -49,7 +43,7 @@ class FrozenFingerprints:
         if len(theirs) != len(self._own):
             raise _differ(run, "there is a different number of them")
         for group, (own, size), other in zip(self._groups, self._own, theirs, strict=True):
-            is_same = own == other or (size is not None and _distance(own, other) <= TOLERANCE * size)
+            is_same = own == other or _distance(own, other) <= TOLERANCE * size
             if not is_same and not any(each.name in excused for each in group):
                 rest = f" or the {len(group) - 1} after it" if len(group) > 1 else ""
                 raise _differ(run, f"the first difference is in {group[0].name}{rest}")
@@ -69,15 +63,6 @@ def _differ(run: str, where: str) -> ModelError:
 def _blocks(each: FoundTensor) -> Iterator[Tensor]:
     if each.tensor.is_floating_point() and not hasattr(each.tensor, "quant_state"):
         yield from torch.split(whole(each.tensor.detach()).flatten(), BLOCK)
-
-
-def _hash(group: Sequence[FoundTensor]) -> str:
-    hasher = blake3()
-    for each in group:
-        hasher.update(each.name.encode())
-        for block in _blocks(each):
-            hasher.update(memory_of(block.to(torch.bfloat16).cpu()))
-    return hasher.hexdigest(8)
 
 
 def _project(group: Sequence[FoundTensor]) -> tuple[str, float]:

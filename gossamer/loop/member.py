@@ -34,7 +34,6 @@ from gossamer.node.runs.program_state import ProgramPosition, read_state
 from gossamer.node.trainer.protocol import Failure, News
 from gossamer.training.spec.defaults import custom_run
 from gossamer.training.spec.models import CustomSpec
-from gossamer.training.spec.recipe_rules import LATEST, rules_of
 from gossamer.training.spec.run_spec import SPEC_BYTES_MAX, RunSpec, check_custom
 from gossamer.training.spec.tensor_table import pack_table, unpack_table
 
@@ -107,7 +106,7 @@ class Member:
         found = self._share(launcher.find_run, RunSpec | None)
         weights.exclude(self._share(partial(self._unwanted, found), list[str]))
         frozen = weights.frozen if self.ranks.is_leader or weights.has_sharded_frozen else []
-        fingerprints = FrozenFingerprints(frozen, found.rules if found else rules_of(LATEST))
+        fingerprints = FrozenFingerprints(frozen)
 
         def prepare() -> RunSpec:
             self._unmerged = unmerged = UnmergedTensors(weights)
@@ -127,7 +126,7 @@ class Member:
         weights.follow(unpack_table(check_custom(spec).tensors), "of rank 0")
         self._guarded = GuardedWeights(weights, optimizers, self._is_harmless)
         self._connection = NodeConnection(launcher, self._guarded, self.logged, pacing)
-        self._connection.length = self._schedulers.length if spec.rules.shares_program_state else 0
+        self._connection.length = self._schedulers.length
 
         def attach() -> tuple[ProgramPosition, list[str]]:
             sums = weights.sums()
@@ -161,11 +160,7 @@ class Member:
     def _load_state(self, spec: RunSpec) -> tuple[ProgramPosition, list[str]]:
         if (state := read_state(self._launcher.run_folder)) is not None:
             return state.position, self._unmerged.load(state)
-        if (
-            spec.rules.shares_program_state
-            and self._connection.has_had_company
-            and self._unmerged.buffer_names
-        ):
+        if self._connection.has_had_company and self._unmerged.buffer_names:
             raise ModelError(
                 f"no member has sent the run's values of {self._unmerged.buffer_names[0]}",
                 why="it is not merged, and the weights may depend on it",

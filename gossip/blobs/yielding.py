@@ -31,7 +31,7 @@ PROBE_EVERY_BYTES = 32 << 10
 """On a slow line, probes are further apart, so that they take about 1% of it."""
 PROBE_TIMEOUT_S = 10.0
 RETRY_S = 60.0
-"""A peer that does not answer probes, such as one of an earlier release, is left alone for this long."""
+"""A peer that does not answer probes is left alone for this long."""
 BUSY_BYTES_PER_S = 16e3
 """Probes end once the node has sent less than this in a second."""
 PART_S = 0.01

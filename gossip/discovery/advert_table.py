@@ -28,7 +28,7 @@ ADVERTS_PER_SOURCE_MAX = 64
 ADVERT_LIFETIME_S = 12 * 3600
 """The lifetime of a node's own advert, and thus the longest time for which a stopped swarm is advertised."""
 ADVERT_LIFETIME_S_MAX = 2 * 86400
-"""The lifetime that earlier releases use."""
+"""The longest lifetime that is accepted in another node's advert."""
 REPLY_BYTES_MAX = 512 << 10  # Half a frame.
 
 

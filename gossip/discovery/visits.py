@@ -30,7 +30,7 @@ class Visit:
     """The canonical run spec, verified against the run id. None if no member has answered."""
     is_full: bool = False
     overview: Overview | None = None
-    """Rendezvous peers and earlier releases give none."""
+    """Rendezvous peers give none."""
     failures: list[str] = field(default_factory=list)
     """They may quote a peer."""
 

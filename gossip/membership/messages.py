@@ -28,7 +28,7 @@ RegisterKind = Annotated[str, Meta(min_length=1, max_length=16)]
 FINISH_IN_S_MAX = 366 * 86400.0
 MERGE_INTERVAL_S_MAX = 86_400
 RESULTS_VOTED_MAX = 64
-"""The most results that a RollbackVote in a heartbeat may list. A DigestVote can name a merge with more."""
+"""The most results that a RollbackVote in a heartbeat may list."""
 MERGES_VOTED_MAX = 4
 REGISTER_BODY_BYTES_MAX = 12 << 10
 RegisterBody = Annotated[bytes, Meta(max_length=REGISTER_BODY_BYTES_MAX)]
@@ -86,7 +86,7 @@ class DataClaim(GossipMessage, frozen=True):
 
 
 class RollbackVote(GossipMessage, frozen=True):
-    """Up to recipe 5, a vote to return to the merge at ``height``, which had these ``results``."""
+    """The merge at ``height`` with its ``results``, as a node stores it. Heartbeats count only a DigestVote."""
 
     height: Annotated[int, Meta(ge=1, le=2**53)]
     results: Annotated[tuple[BlobRef, ...], Meta(min_length=1, max_length=1024)]
@@ -102,7 +102,7 @@ class NamedMerge(GossipMessage, frozen=True):
 
 
 class DigestVote(GossipMessage, frozen=True):
-    """From recipe 6, a vote to return to any one of these ``merges``."""
+    """A vote to return to any one of these ``merges``."""
 
     merges: Annotated[tuple[NamedMerge, ...], Meta(min_length=1, max_length=MERGES_VOTED_MAX)]
     after: Count
@@ -152,25 +152,24 @@ class Heartbeat(GossipMessage, frozen=True, kw_only=True):
     state: Digest
     """The state hash at that version vector, if it was computed. In gossip mode, see ``states``."""
     data: DataClaim | UnsetType = UNSET
-    """Present only in runs that set ``train.sampling``, which releases without this field cannot join."""
+    """Present only in runs that set ``train.sampling``."""
     pace: MergePace | UnsetType = UNSET
-    """Present only under the adaptive schedule, whose runs earlier releases cannot join."""
+    """Present only under the adaptive schedule."""
     stop_or_idle: bool | UnsetType = msgspec.field(default=UNSET, name="wants_stop")
-    """Present only with ``train.patience`` or in a custom run, which earlier releases reject too."""
+    """Present only with ``train.patience`` or in a custom run."""
     votes: Votes | UnsetType = UNSET
     """Present only with ``merge.robust``, and only while the member votes for something."""
     finish: bool | UnsetType = UNSET
-    """Present only with recipe 2 or later, and only while the member's operator asks to end the run now."""
+    """Present only while the member's operator asks to end the run now."""
     finish_in_s: Annotated[float, Meta(gt=0, le=FINISH_IN_S_MAX)] | UnsetType = UNSET
-    """The time until the end that the member asks for. Present only with recipe 4 or later."""
+    """The time until the end that the member asks for."""
     fingerprint: Hash | UnsetType = UNSET
-    """Similar for programs that train on the same batches. Present only in a custom run with recipe 2 or later."""
+    """Similar for programs that train on the same batches. Present only in a custom run."""
     epsilon: Annotated[float, Meta(ge=0, le=1e6)] | UnsetType = UNSET
     """The privacy budget that the member's records have spent. Present only in a run with ``[privacy]``."""
 
 
 def _check_snapshot_blobs(*blobs: BlobRef | None) -> None:
-    """Votes are forwarded to earlier releases, which would penalize the sender for a larger blob."""
     if any(blob is not None and blob.size > 1 << 30 for blob in blobs):
         raise ValueError("a blob of a snapshot is larger than 1 GiB")
 

@@ -6,7 +6,7 @@ from gossamer.gossip.membership.messages import Heartbeat
 
 PAUSED, STALE, STUCK = b"paused", b"stale", b"stuck"
 """The ``state`` of a member that is paused, may lack the latest merges, or cannot merge. Only one-byte mode has a hash
-there, so releases ignore the states that they do not know.
+there, so nodes ignore the states that they do not know.
 """
 BEHIND = b"behind"
 """The ``state`` of a member that takes no part in merges until it has downloaded the swarm's weights."""

@@ -148,7 +148,6 @@ class Merger:
         followers = Followers(
             chain,
             shape.rules,
-            local=self._local,
             former_voters=branches.former_voters,
             abstaining=lambda: self.departures.abstaining() | witnesses.stale() | self.non_voters.stuck,
         )
@@ -429,8 +428,7 @@ class Merger:
             self._nursery.start_soon(self.watchdog.run)
             self._nursery.start_soon(self._catch_up.run)
             self._nursery.start_soon(self._turns.watch_proposer)
-            if self._shape.rules.combines_branches:
-                self._nursery.start_soon(self.combiner.run)
+            self._nursery.start_soon(self.combiner.run)
             if self._shape.has_handovers:
                 self._nursery.start_soon(self._handover.run)
             if self._push is not None:

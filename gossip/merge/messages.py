@@ -50,9 +50,9 @@ class Contribution(GossipMessage, frozen=True, kw_only=True):
     inputs: Annotated[list[BlobRef], Meta(min_length=1, max_length=_PARTITIONS_MAX)]
     """One blob for each entry of ``moved``."""
     owns: bool | UnsetType = UNSET
-    """From recipe 2, false if the member's connection is too poor to sum a partition."""
+    """False if the member's connection is too poor to sum a partition."""
     holder: PeerText | UnsetType = UNSET
-    """From recipe 2, the member to which the inputs were handed over, and which serves them in their author's place."""
+    """The member to which the inputs were handed over, and which serves them in their author's place."""
 
 
 class SignedContribution(Contribution, frozen=True, kw_only=True):
@@ -131,7 +131,7 @@ class Review(GossipMessage, frozen=True, kw_only=True):
     restores: Count
     """The height of the earlier merge whose results this record repeats instead of averaging; normally 0."""
     repairs: Repairs | UnsetType = UNSET
-    """From recipe 6, the number of rollbacks so far that have halved the learning rate. Absent while there are none."""
+    """The number of rollbacks so far that have halved the learning rate. Absent while there are none."""
 
 
 class MemberWork(GossipMessage, frozen=True):
@@ -194,12 +194,12 @@ class MergeRecord(GossipMessage, frozen=True, kw_only=True, dict=True):
     """Total number of contributions in this record and its ancestors."""
     review: Review | UnsetType = UNSET
     work: Annotated[list[MemberWork], Meta(min_length=1, max_length=WORK_MEMBERS_MAX)] | UnsetType = UNSET
-    """Sorted by peer. Present only in runs that combine branches."""
+    """Sorted by peer. Required, except in the stored records of closed runs."""
     combines: Combination | UnsetType = UNSET
     left_out: Annotated[list[PeerText], Meta(min_length=1, max_length=LEFT_OUT_MEMBERS_MAX)] | UnsetType = (
         UNSET
     )
-    """From recipe 5, the members without which a minority has gone on, and that have not returned; oldest first."""
+    """The members without which a minority has gone on, and that have not returned; oldest first."""
     dispersion: Dispersion | UnsetType = UNSET
     """The median of what the owners found. It sets the outer momentum of the next merge."""
     decisions: DecisionList | UnsetType = UNSET
@@ -369,13 +369,13 @@ class WrongSum(GossipMessage, Broadcast, frozen=True):
 
 
 class HoldInputs(GossipMessage, frozen=True):
-    """From recipe 2, asks a member to fetch the sender's inputs and to serve them to owners. Answered by Noted."""
+    """Asks a member to fetch the sender's inputs and to serve them to owners. Answered by Noted."""
 
     inputs: Annotated[list[BlobRef], Meta(min_length=1, max_length=_PARTITIONS_MAX)]
 
 
 class AwaitUpdate(GossipMessage, frozen=True):
-    """From recipe 2, asks a seeder to answer with Noted once it has fetched this update, or has failed to."""
+    """Asks a seeder to answer with Noted once it has fetched this update, or has failed to."""
 
     update: BlobRef
 

@@ -1,4 +1,4 @@
-"""Messages of the presence protocol. Earlier releases do not support it, and are not penalized for that."""
+"""Messages of the presence protocol."""
 
 from __future__ import annotations
 

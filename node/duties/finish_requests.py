@@ -126,7 +126,7 @@ class FinishRequests:
         if has_deadline and not self._node.spec.has_deadlines:
             raise GossamerError(
                 "this run cannot be given a deadline",
-                why="that needs recipe = 4 or later and the adaptive schedule",
+                why="that needs the adaptive schedule",
                 fix="when the time has come: gossamer finish",
             )
         self._asks_now = in_s == 0

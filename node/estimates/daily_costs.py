@@ -18,8 +18,7 @@ BEST_MERGES_PER_DAY = 200
 
 
 def paces_merges_by_writes(spec: RunSpec) -> bool:
-    """In earlier recipes, members with an earlier release would not slow down."""
-    return spec.rules.paces_merges_by_writes and spec.schedule.preset == "adaptive"
+    return spec.schedule.preset == "adaptive"
 
 
 def merge_traffic(shape: MergeShape) -> int:

@@ -43,8 +43,8 @@ class MemberNeeds:
         if trains:
             data = sum(source.size_bytes for source, _ in spec.shared_sources if not source.streamed)
             files = base_bytes + data + (weights if spec.start else 0)
-            # A continued run may have inherited its base from an earlier recipe.
-            if spec.is_from_scratch and spec.rules.draws_portably and not spec.start:
+            # A continued run inherits its base, which its own seed may not reproduce.
+            if spec.is_from_scratch and not spec.start:
                 drawn = base_bytes
         return cls(
             gpu_memory=footprint.gpu_memory,

@@ -139,8 +139,6 @@ class AdapterMode(OneByteMode):
     # --- training -----------------------------------------------------------------------------------------------------
 
     def request_finish(self, *, cancel: bool, in_s: float = 0.0) -> FinishVotes:
-        if not self._node.spec.rules.coordinates_probes:
-            return super().request_finish(cancel=cancel, in_s=in_s)
         self._check_loaded()
         if self._finished():
             raise already_finished()
@@ -151,7 +149,7 @@ class AdapterMode(OneByteMode):
         beat = self._progress.heartbeat(super().heartbeat(common))
         if self.learner.pending_probes or self.author.unsealed:
             return replace(beat, step=max(0, min(beat.step, beat.steps_total - 1)))
-        if self._node.pause.is_active and self._node.spec.rules.coordinates_probes:
+        if self._node.pause.is_active:
             return replace(beat, state=PAUSED if self._node.options.trains else KEEPING)
         return beat
 

@@ -156,7 +156,7 @@ class OneByteMode:
     def request_finish(self, *, cancel: bool, in_s: float = 0.0) -> FinishVotes:
         raise GossamerError(
             "this run cannot be ended for all members",
-            why="in one-byte mode, that needs adapters and recipe = 5 or later",
+            why="in one-byte mode, that needs adapters",
             fix="stop each node, which loses nothing: gossamer stop",
         )
 

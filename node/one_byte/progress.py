@@ -42,7 +42,6 @@ class RunProgress:
         self._learner = learner
         self._recorder = recorder
         self._total = node.spec.train.steps
-        self._is_coordinated = node.spec.rules.coordinates_probes
         self._requests = FinishRequests(node)
         self._deadline = Deadline(self._total)
         self._speed = SpeedMeter(self._total)
@@ -70,7 +69,7 @@ class RunProgress:
     async def update(self) -> None:
         """Skip ahead if the run has. Call this between steps."""
         now_s = trio.current_time()
-        if self._is_coordinated and not self.is_done:
+        if not self.is_done:
             await self._follow_requests(now_s)
         if self._recorder.curve.stopped_on_request:
             self._learner.skip_to(self._total)
@@ -80,7 +79,7 @@ class RunProgress:
         self._speed.record(self._learner.position, now_s)
 
     def _position_of(self, beat: Heartbeat) -> int:
-        skipped = max(0, self._total - beat.steps_total) if self._is_coordinated else 0
+        skipped = max(0, self._total - beat.steps_total)
         return beat.step + skipped
 
     def _position_by_epochs(self) -> int:
@@ -131,10 +130,6 @@ class RunProgress:
         elif not (self.is_done and self._node.spec.shared_data):  # Otherwise the run has ended by itself.
             beat = self._requests.heartbeat(beat)
         steps_total = self._total - self._learner.skipped
-        if self._node.pause.is_active and not self._is_coordinated:
-            steps_total = (
-                beat.step
-            )  # Earlier releases know no pause, but do not wait for a member that is done.
         return replace(beat, steps_total=steps_total, data=self.sharing.claim() if self.sharing else UNSET)
 
     def annotate(self, status: NodeStatus) -> NodeStatus:

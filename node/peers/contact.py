@@ -240,7 +240,7 @@ class Contact:
         return sign_advert(self.signer, claim)
 
     def advertise_as_finished(self) -> None:
-        """Mark the advert's description. Earlier releases would reject an advert with another field."""
+        """Mark the advert's description."""
         if self._about and self.adverts is not None:
             self._about = f"(finished) {self._about}"[:ABOUT_CHARS_MAX]
             self.adverts.renew()
@@ -351,9 +351,7 @@ class Contact:
 
 def capacity_of(spec: RunSpec, limits: Limits) -> int:
     """Return the number of live members at which a swarm refuses newcomers."""
-    return (
-        limits.merging_members_max if spec.rules.limits_members and not spec.one_byte else limits.members_max
-    )
+    return limits.members_max if spec.one_byte else limits.merging_members_max
 
 
 def parse_bootstrap(bootstrap: Sequence[str], limits: Limits) -> list[PeerInfo]:

@@ -1,4 +1,4 @@
-"""Adapts heartbeats to the released wire format: which fields a run allows, and what the shared ones mean in it."""
+"""Which fields of a heartbeat a run allows, and what the shared ones mean in it."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from typing import NamedTuple
 from msgspec import UNSET
 from msgspec.structs import replace
 
-from gossamer.gossip.membership.messages import RESULTS_VOTED_MAX, DigestVote, Heartbeat, RollbackVote, Votes
+from gossamer.gossip.membership.messages import RESULTS_VOTED_MAX, Heartbeat, RollbackVote, Votes
 from gossamer.gossip.membership.states import KEEPING
 from gossamer.gossip.messages import GossipMessage
 from gossamer.training.spec.run_spec import RunSpec
@@ -17,7 +17,7 @@ _STANDBY = struct.Struct(">?Q")
 
 
 class Standby(NamedTuple):
-    """The ``vector`` of a member that follows the merges without training. Earlier releases ignore it, too."""
+    """The ``vector`` of a member that follows the merges without training."""
 
     is_keeper: bool  # It never trains.
     stored_height: int  # The last merge whose results are on its disk.
@@ -58,22 +58,19 @@ class Signals(NamedTuple):
 def is_allowed_in(spec: RunSpec, body: GossipMessage) -> bool:
     """Restrict optional fields and negative losses to the runs that use them.
 
-    Earlier releases, which can join other runs, reject them and penalize whoever forwards them.
+    All members must agree on this, because they penalize whoever forwards a heartbeat that they reject.
     """
     return not isinstance(body, Heartbeat) or (
         (body.data is UNSET or spec.train.sampling is not UNSET)
         and (body.pace is UNSET or spec.schedule.preset == "adaptive")
         and (body.stop_or_idle is UNSET or spec.train.patience is not UNSET or spec.is_custom)
-        and (body.votes is UNSET or (spec.merge.robust is True and _are_allowed_in(spec, body.votes)))
-        and (body.finish is UNSET or spec.rules.finishes_on_request)
+        and (body.votes is UNSET or (spec.merge.robust is True and _is_bounded(body.votes)))
         and (body.finish_in_s is UNSET or spec.has_deadlines)
-        and (body.fingerprint is UNSET or (spec.is_custom and spec.rules.shares_program_state))
+        and (body.fingerprint is UNSET or spec.is_custom)
         and (body.epsilon is UNSET or spec.privacy is not UNSET)
         and (body.loss >= 0 or spec.is_custom)
     )
 
 
-def _are_allowed_in(spec: RunSpec, votes: Votes) -> bool:
-    if isinstance(votes.rollback, RollbackVote) and len(votes.rollback.results) > RESULTS_VOTED_MAX:
-        return False
-    return spec.rules.has_repairs or not (votes.repair or isinstance(votes.rollback, DigestVote))
+def _is_bounded(votes: Votes) -> bool:
+    return not isinstance(votes.rollback, RollbackVote) or len(votes.rollback.results) <= RESULTS_VOTED_MAX

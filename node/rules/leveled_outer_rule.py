@@ -1,6 +1,6 @@
-"""The outer rule of recipes 1 to 3, in which a member's weight follows its tokens. It must not change.
+"""The outer rule in which a member's weight follows its tokens.
 
-Later recipes fall back on it if a spec turns off what their own rule needs (``RunSpec.counts_steps_equally``).
+A run has it if its spec turns off what ``OuterRule`` needs (``RunSpec.counts_steps_equally``).
 """
 
 from __future__ import annotations
@@ -29,14 +29,14 @@ class LeveledOuterRule(OuterRule):
     """It makes no allowance for a member that is much faster than the others."""
 
     def averaging(self, *, holds_buffers: bool) -> RobustRule:
-        latest = super().averaging(holds_buffers=holds_buffers)
+        usual = super().averaging(holds_buffers=holds_buffers)
         limits = replace(
-            latest.limits,
+            usual.limits,
             doubted_lead=lambda _: 1.0,
             warm_streak=0,
-            full_newcomers=self.weighting.rewards_agreement,
+            full_newcomers=self.weighting.earned,
         )
-        return LeveledAveraging(latest.compares, latest.correction, limits)
+        return LeveledAveraging(usual.compares, usual.correction, limits)
 
     def leading_share(self, record: MergeRecord) -> float:
         return 0.0

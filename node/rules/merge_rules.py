@@ -32,14 +32,8 @@ class RunMergeRules(MergeRules):
             shared_init=spec.init == "shared",
             adaptive=spec.schedule.preset == "adaptive",
             robust=bool(spec.merge.robust),
-            spares_slow_links=spec.rules.spares_slow_links,
-            ranks_by_work=spec.rules.ranks_by_work,
-            favors_final_merge=spec.rules.favors_final_merge,
-            combines_branches=spec.combines_branches,
-            decides_forks_by_heads=spec.rules.decides_forks_by_heads,
             distrusts_branches=spec.distrusts_branches,
             adapts_momentum=spec.adapts_momentum,
-            has_repairs=spec.rules.has_repairs,
             stewards=spec.stewards or (),
             weighting=outer.weighting,
         )
@@ -71,7 +65,7 @@ class RunMergeRules(MergeRules):
         return MergeShape(
             weights,
             updates=usual,
-            closing=tuple(closing) if self.spec.rules.has_closing_merges else (),
+            closing=tuple(closing),
             states=tuple(scale.up(self.outer.state_bytes(size)) for size in sizes),
             shards=partitions.shards,
             rules=self,

@@ -1,4 +1,4 @@
-"""The outer rule of the latest recipe: what contributions weigh, how they are averaged, and the step that follows::
+"""The default outer rule: what contributions weigh, how they are averaged, and the step that follows::
 
     tokens  = what each member claims, up to a multiple of the median       ``weighting``
     update  = the robust mean, stretched to the fastest members' length     ``averaging``

@@ -677,7 +677,7 @@ class WeightsMode:
         # After a sleep, steps and merges only seem to be overdue.
         if (self.merger.watchdog.is_stuck or hangs_unnoticed) and self.standby.awake_s > OVERDUE_S:
             return STUCK
-        # Earlier releases would not recognize a pause in a state that they do not know.
+        # The others would not recognize a pause in this state.
         return BEHIND if self.merger.lacks_weights and not self.node.pause.is_active else b""
 
     def heartbeat(self, common: Heartbeat) -> Heartbeat:

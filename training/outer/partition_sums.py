@@ -86,9 +86,8 @@ class ErrorFeedbackResidual:
     If it ``is_half``, it is kept in bf16, whose rounding is far below a codec's error.
     """
 
-    def __init__(self, count: int, *, is_half: bool = False, drops_scale_rounding: bool = True) -> None:
+    def __init__(self, count: int, *, is_half: bool = False) -> None:
         self._count = count
-        self._drops_scale_rounding = drops_scale_rounding
         self._dtype = torch.bfloat16 if is_half else torch.float32
         self._is_in_file = False
         self._values: Tensor | None = None
@@ -136,7 +135,7 @@ class ErrorFeedbackResidual:
         Signs give all nonzero values of a block one magnitude. If the rounding error of a scale were kept, the next sum
         would therefore move values that it has not trained, at the expense of those that it has.
         """
-        if not (self._drops_scale_rounding and isinstance(codec, Signs)):
+        if not isinstance(codec, Signs):
             return subtract(total, sent, out=total)
         rounding = total.abs().mul_(SCALE_ROUNDING)
         error = subtract(total, sent, out=total)

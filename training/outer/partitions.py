@@ -39,7 +39,7 @@ _SCALED_ALIGNMENT = 256
 _SCALED_VALUES_MIN = 1024
 """It gets the further partitions of a large shard only if each has enough values for robust aggregation."""
 STATE_VALUES_MAX = 1 << 27
-"""The largest partition whose global weights and momentum together fit in 1 GiB, the blob limit of earlier releases."""
+"""The largest partition whose global weights and momentum together fit in 1 GiB."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -20,14 +20,9 @@ def residual_writes(values: int, owners: int) -> float:
 
 
 class Residuals:
-    def __init__(
-        self, sizes: Sequence[int], policy: SizePolicy, *, drops_scale_rounding: bool = True
-    ) -> None:
+    def __init__(self, sizes: Sequence[int], policy: SizePolicy) -> None:
         self._is_large = policy.spills_buffers
-        self._residuals = [
-            ErrorFeedbackResidual(size, is_half=self._is_large, drops_scale_rounding=drops_scale_rounding)
-            for size in sizes
-        ]
+        self._residuals = [ErrorFeedbackResidual(size, is_half=self._is_large) for size in sizes]
         self._by_last_use = list(self._residuals)
 
     def __getitem__(self, partition: int) -> ErrorFeedbackResidual:

@@ -176,7 +176,7 @@ class Judgement:
 
 @dataclass(frozen=True, slots=True, eq=False)
 class RobustAverage:
-    """The recipe for a sum: the weighted average of ``inputs``, rescaled by ``correction``."""
+    """What a sum consists of: the weighted average of ``inputs``, rescaled by ``correction``."""
 
     inputs: Sequence[tuple[EncodedValues, int]]
     correction: VarianceCorrection

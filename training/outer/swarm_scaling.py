@@ -28,7 +28,7 @@ CONTRIBUTORS_MAX = 8
 FULL_MOMENTUM_STEPS = 15
 """From this interval on, the outer momentum is the spec's, because the inner momentum fades between two merges."""
 FULL_MOMENTUM_CONTRIBUTORS = 4
-"""It also needs this many contributors. All members must agree on both values, so a change needs a new recipe."""
+"""It also needs this many contributors. All members must agree on both values."""
 
 
 def scales_with_swarm(spec: RunSpec) -> bool:

@@ -39,8 +39,6 @@ class Target(NamedTuple):
     height: int
     digest: bytes
     is_repair: bool
-    results: tuple[BlobRef, ...] = ()
-    """Empty if the votes have only their digest."""
 
 
 class Tally(NamedTuple):
@@ -63,9 +61,8 @@ class VoteCount:
 
     def own(self) -> Votes | UnsetType:
         blocked = sorted(map(_digest, self._swarm.reputation.block_list))
-        rollback: RollbackVote | DigestVote | None = self.own_rollback
-        if self.own_rollback and self._shape.rules.has_repairs:
-            rollback = DigestVote(merges=(named(self.own_rollback),), after=self.own_rollback.after)
+        own = self.own_rollback
+        rollback = DigestVote(merges=(named(own),), after=own.after) if own else None
         if not (blocked or rollback or self.own_repair):
             return UNSET
         return Votes(blocked=blocked, rollback=rollback, repair=self.own_repair)
@@ -149,13 +146,9 @@ class VoteCount:
         return round_.repairs < REPAIRS_MAX and not self._shape.rules.is_last_point(round_.point)
 
     def _targets_of(self, vote: RollbackVote | DigestVote | None, *, is_repair: bool) -> set[Target]:
-        if vote is None or vote.after != self._chain.current_round.rollback_height:
+        if not isinstance(vote, DigestVote) or vote.after != self._chain.current_round.rollback_height:
             return set()
-        if isinstance(vote, DigestVote):
-            return {Target(merge.height, merge.results, is_repair) for merge in vote.merges}
-        if not self._shape.are_results(vote.results):
-            return set()
-        return {Target(vote.height, results_digest(vote.results), is_repair, vote.results)}
+        return {Target(merge.height, merge.results, is_repair) for merge in vote.merges}
 
     def rollback_quorum(self, *, is_repair: bool = False) -> int:
         abstaining = self.abstaining() if is_repair else ()
@@ -172,7 +165,7 @@ class VoteCount:
     def decided_rollback(self, kept_results: Callable[[int], Sequence[BlobRef]]) -> Restore | None:
         """Return the first merge that a majority votes for and whose results this node can name."""
         for target, supporters in self._decided():
-            results = target.results or tuple(kept_results(target.height))
+            results = tuple(kept_results(target.height))
             if results_digest(results) == target.digest and results:
                 repairs = self._chain.current_round.repairs + 1 if target.is_repair else 0
                 return Restore(target.height, results, supporters, repairs=repairs)
@@ -183,5 +176,5 @@ class VoteCount:
         if not (height := restored_height(record)):
             return False
         is_repair = repairs_of(record) > self._chain.current_round.repairs
-        carried = height, results_digest(record.results), is_repair
-        return any((each.height, each.digest, each.is_repair) == carried for each, _ in self._decided())
+        carried = Target(height, results_digest(record.results), is_repair)
+        return any(target == carried for target, _ in self._decided())

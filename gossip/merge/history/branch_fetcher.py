@@ -27,9 +27,6 @@ class BranchFetcher:
         self._cached: dict[PeerId, dict[bytes, tuple[CommittedRecord, PeerId]]] = {}
         """The records of each peer's branch, with the peers that sent them."""
 
-    def last_head(self, peer: PeerId) -> bytes | None:
-        return next(iter(self._cached.get(peer, ())), None)
-
     def has_sent_all(self, peer: PeerId) -> bool:
         """Return whether ``peer`` answers for its whole branch. A hash does not cover a record's acknowledgements."""
         return all(sender == peer for _, sender in self._cached.get(peer, {}).values())

@@ -5,8 +5,7 @@ longer than records are retained, has to trust the oldest record that it gets. A
 minority that declared the other members absent. A single Byzantine member could forge either kind, so a node moves to
 such a branch only if most other members follow it, or if its side is the one to combine the branches.
 
-Any other branch becomes a rival (``rounds.combiner``). In older runs that do not combine branches, the smaller
-side *yields* instead: it gives up its own branch, although that ranks higher.
+Any other branch becomes a rival (``rounds.combiner``).
 """
 
 from __future__ import annotations
@@ -39,8 +38,6 @@ is part of the key, so that a peer that corrupts a record cannot stop this node 
 """
 AWAY_PERIODS = 2.0
 """After this many merge periods without a record, the others may rightly have counted this node as absent."""
-YIELD_WAIT_S = 5.0
-"""The other side may count differently and be coming over. Without this wait, the two sides would trade branches."""
 
 
 class MergeCatchUp:
@@ -131,51 +128,36 @@ class MergeCatchUp:
         heads = {**self._swarm.heads(), peer: head}  # Read now, since heads advance during the fetch.
         if (newest := await self._fetcher.fetch_one(peer, head)) is None:
             return
-        theirs = _head_of(newest)
-        rules = self._shape.rules
-        if self._replaces_own([newest]) or not self._rivals.is_settled(theirs):
-            self._rivals.is_fetching = self._followers.others_lead(heads) > 0 or self._may_have_missed_merges(
-                peer
-            )
-            await self._approach(peer, newest, heads)
-        elif rules.combines_branches or rules.ranks_as_finished(self._own.point) > rules.ranks_as_finished(
-            theirs.point
-        ):
+        if self._rivals.is_settled(_head_of(newest)) and not self._replaces_own([newest]):
             self._refused.append((peer, head))
-        elif self._followers.others_lead(heads) > 1:
-            await self._consider_yielding(peer, newest, heads)
+            return
+        is_outnumbered = self._followers.others_lead(heads) > 0
+        self._rivals.is_fetching = is_outnumbered or self._may_have_missed_merges(peer)
+        await self._approach(peer, newest, heads)
 
     async def _approach(self, peer: PeerId, newest: CommittedRecord, heads: Heads) -> None:
         """Move to a branch that replaces this node's, if it can be trusted. Otherwise note who is on it."""
-        rules = self._shape.rules
         branch = await self._fetch(peer, newest, self._records_needed(newest))
         heads = {**self._swarm.heads(), **heads}  # After a partition, members appear one by one.
         if self._replaces_own(branch):
-            # The fork's record is needed for a proof, and to count what is lost if records do not count work.
-            if not (rules.combines_branches and self._is_trusted(peer, branch, heads)):
+            if not self._is_trusted(peer, branch, heads):  # A proof begins at the fork.
                 branch = await self._fetch_to_fork(peer, newest)
             is_verified = await self._verify(branch, is_trusted=self._is_trusted(peer, branch, heads))
             if is_verified and self._replaces_own(branch):
-                return await self._move_to(branch, heads)
-        if self._rivals.is_settled(_head_of(newest)) or self._chain.current_round.is_genesis:
-            return None
-        if rules.combines_branches:
-            return self._note_rivals(peer, branch, heads)
-        return self._non_voters.failed(peer, "branch", trio.current_time())
+                await self._switch(branch, followers_of(branch, heads), self._chain.head)
+                self._fetcher.clear()
+                return
+        if not (self._rivals.is_settled(_head_of(newest)) or self._chain.current_round.is_genesis):
+            self._note_rivals(peer, branch, heads)
 
     def _replaces_own(self, branch: Branch) -> bool:
         """Return whether ``branch`` may be followed, and has all of this node's work or has refused it."""
         theirs = _head_of(branch[-1])
-        rules = self._shape.rules
         if self._compliance.refusal([each.record for each in branch]):
             return False
-        if refuses(branch, self._chain.head, rules):
+        if refuses(branch, self._chain.head, self._shape.rules):
             return True
-        return supersedes(theirs, self._own, rules) and not self._rivals.is_settled(theirs)
-
-    async def _move_to(self, branch: Branch, heads: Heads) -> None:
-        await self._switch(branch, followers_of(branch, heads), self._chain.head)
-        self._fetcher.clear()
+        return supersedes(theirs, self._own) and not self._rivals.is_settled(theirs)
 
     @property
     def _own(self) -> BranchHead:
@@ -205,7 +187,7 @@ class MergeCatchUp:
         """Return whether ``branch`` is trusted or proven. Raises RecordRefused if it is invalid."""
         round_ = self._chain.round_after(branch[0].record.parent)
         if round_ is None:
-            if not (is_trusted and self._may_lack_root(branch)):
+            if not is_trusted:
                 return False
             check_without_parent(branch[0], self._swarm.run, self._shape, self._swarm.signer)
         for committed in branch:
@@ -217,13 +199,6 @@ class MergeCatchUp:
             await trio.lowlevel.checkpoint()  # Checking signatures takes a while.
         return True
 
-    def _may_lack_root(self, branch: Branch) -> bool:
-        """Return False if the fork is so recent that another member should still hold the records back to it."""
-        if self._chain.current_round.is_genesis or self._shape.rules.combines_branches:
-            return True
-        behind = branch[-1].record.height - self._own.height
-        return max(behind, len(branch)) >= self._limits.merge_records_kept
-
     # --- trusting ---------------------------------------------------------------------------------------------
 
     def _is_trusted(self, peer: PeerId, branch: Branch, heads: Heads) -> bool:
@@ -233,7 +208,7 @@ class MergeCatchUp:
                 self._compliance.stewardship.known.stewards
             )
             or self._may_have_missed_merges(peer)
-            or (self._shape.rules.decides_forks_by_heads and self._defers_to(peer, branch, heads))
+            or self._defers_to(peer, branch, heads)
         )
 
     def _may_have_missed_merges(self, peer: PeerId) -> bool:
@@ -243,7 +218,7 @@ class MergeCatchUp:
         only among friends, who would otherwise combine the branch, and so trust each other with that already.
         """
         rules, round_ = self._shape.rules, self._chain.current_round
-        if not rules.combines_branches or rules.distrusts_branches or round_.is_genesis:
+        if rules.distrusts_branches or round_.is_genesis:
             return False
         was_away = trio.current_time() - self._chain.extended_s > AWAY_PERIODS * rules.period_s
         return was_away or self._swarm.local not in round_.members or peer in self._rivals.deferred_to()
@@ -264,52 +239,26 @@ class MergeCatchUp:
             each in left_out for each in followers_of(branch[-1:], heads)
         ) or self._followers.vouch_for(peer, branch, heads)
 
-    # --- runs that combine branches ---------------------------------------------------------------------------
+    # --- rivals -----------------------------------------------------------------------------------------------
 
     def _note_rivals(self, peer: PeerId, branch: Branch, heads: Heads) -> None:
         newest = branch[-1]
-        rules = self._shape.rules
         if (round_ := self._chain.round_after(newest.record.parent)) is not None:
             check_committed(newest, round_, self._shape, self._swarm.signer)
         else:
             check_without_parent(newest, self._swarm.run, self._shape, self._swarm.signer)
         theirs = MergeRound.after(newest.record)
         check_branch_head(theirs.head, self._shape)
-        since_fork = [each for each in branch if not contains(self._own, _head_of(each), rules)]
+        since_fork = [each for each in branch if not contains(self._own, _head_of(each))]
         followers = followers_of(since_fork, heads)
         able = set[str](followers).difference(self._non_voters.stuck)
-        if rules.decides_forks_by_heads:
-            able &= voters_at(newest.record).difference(self._standby())
-            decides = self._defers_to(peer, branch, heads)
-            is_certain = True
-        else:
-            decides = self._followers.are_stronger(followers, theirs, heads)
-            is_certain = any(each.record.combines for each in since_fork)
+        able &= voters_at(newest.record).difference(self._standby())
+        decides = self._defers_to(peer, branch, heads)
         # A side whose branch already contains this one has nothing to combine.
-        decides &= bool(able) and not supersedes(theirs.head, self._own, rules)
+        decides &= bool(able) and not supersedes(theirs.head, self._own)
         is_undone = self._compliance.undoes_rollback(newest.record)
         decides &= not (is_undone or self._compliance.disobedience([each.record for each in branch]))
-        self._rivals.note_rivals(
-            followers, theirs.head, decides=decides, is_certain=is_certain, is_undone=is_undone
-        )
-
-    # --- other runs -------------------------------------------------------------------------------------------
-
-    async def _consider_yielding(self, peer: PeerId, newest: CommittedRecord, heads: Heads) -> None:
-        """The followers of a lower branch would overtake this node only slowly, and never once their run has ended."""
-        earlier_head = self._fetcher.last_head(peer)
-        branch = await self._fetch_to_fork(peer, newest)
-        is_growing = any(each.record.parent == earlier_head for each in branch)
-        # A head that is older than the retained records may be an ancestor, whose members will catch up.
-        may_be_ancestor = all(newest.record.height < each.record.height for each in self._chain.records())
-        if may_be_ancestor and not (is_growing or self._shape.rules.is_last_point(newest.record.point)):
-            return
-        if self._followers.should_yield(branch, heads) and await self._verify(branch, is_trusted=True):
-            await trio.sleep(YIELD_WAIT_S)
-            arrived = {member: head for member, head in self._swarm.heads().items() if self._chain.get(head)}
-            heads = {**heads, **arrived}
-            if self._followers.should_yield(branch, heads):
-                await self._move_to(branch, heads)
+        self._rivals.note_rivals(followers, theirs.head, decides=decides, is_undone=is_undone)
 
 
 def _head_of(committed: CommittedRecord) -> BranchHead:

@@ -1,7 +1,7 @@
 """The members that are alive but do not vote, with the reason and for how long. No I/O.
 
-A full disk, a hung device or another branch all block a round as a crash does, so they count toward absence as silence
-does. A node goes only by what it has seen itself. If it errs, the chain forks.
+A full disk or a hung device blocks a round as a crash does, so it counts toward absence as silence does.
+A node goes only by what it has seen itself. If it errs, the chain forks.
 """
 
 from __future__ import annotations
@@ -23,7 +23,6 @@ DEFERRALS = {
 FAILURES = {
     "disk": "cannot write to its disk",
     "behind": "has not applied the last merge",
-    "branch": "is on another branch",
     "timeout": "does not answer",
     "failed": "cannot fetch, accept or store the result",
     "voiceless": "has lost its stored vote",

@@ -20,7 +20,7 @@ from gossamer.p2p.transport import PeerId
 HOLD_S, HOLD_BYTES_PER_S = 120.0, 1 << 16
 """A merge is held back for at most this time, plus that of sending the weights at this rate."""
 LONG_HOLD_FACTOR = 8
-"""A side that is certain to combine the branches gets more time, or a slow one would always be too late."""
+"""A side that is known to combine the branches gets more time, or a slow one would always be too late."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -28,8 +28,6 @@ class _Rival:
     head: BranchHead
     decides: bool
     """True if its side combines the branches."""
-    is_certain: bool
-    """False if its side may count the followers differently, and be waiting for this one."""
     is_undone: bool
     """True if a steward's rollback has undone its work."""
 
@@ -50,9 +48,9 @@ class Rivals:
         self.found = ChangeNotifier()
 
     def note_rivals(
-        self, peers: Collection[PeerId], head: BranchHead, *, decides: bool, is_certain: bool, is_undone: bool
+        self, peers: Collection[PeerId], head: BranchHead, *, decides: bool, is_undone: bool
     ) -> None:
-        self._rivals = self._current() | dict.fromkeys(peers, _Rival(head, decides, is_certain, is_undone))
+        self._rivals = self._current() | dict.fromkeys(peers, _Rival(head, decides, is_undone))
         self.found.notify()
 
     def is_undone(self, head: BranchHead) -> bool:
@@ -60,7 +58,7 @@ class Rivals:
 
     def is_settled(self, head: BranchHead) -> bool:
         """Return whether this node's branch contains ``head``, or has refused it."""
-        if contains(self._chain.current_round.head, head, self._rules):
+        if contains(self._chain.current_round.head, head):
             return True
         return self._rules.distrusts_branches and refuses(self._chain.records(), head.record, self._rules)
 
@@ -105,5 +103,5 @@ class Rivals:
             return False
         if self._held[0] != self._chain.head:
             self._held = self._chain.head, trio.current_time()
-        is_certain = any(rival.decides and rival.is_certain for rival in self._current().values())
-        return trio.current_time() < self._held[1] + self._hold_s * (LONG_HOLD_FACTOR if is_certain else 1)
+        hold_s = self._hold_s * (LONG_HOLD_FACTOR if self.deferred_to() else 1)
+        return trio.current_time() < self._held[1] + hold_s

@@ -27,7 +27,7 @@ class AcceptorState(GossipMessage, frozen=True, kw_only=True):
     promised: Ballot | None = None
     accepted: AcceptedRecord | None = None
     point: int | UnsetType = UNSET
-    """The furthest merge point of the promised calls. Versions before 0.5 did not store it."""
+    """The furthest merge point of the promised calls."""
 
     @property
     def agreed_point(self) -> int:

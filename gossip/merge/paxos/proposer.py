@@ -65,7 +65,6 @@ from gossamer.gossip.merge.rules.record import (
     next_review,
     next_roster,
     next_work,
-    participants_after,
     quorum,
     record_hash,
     require,
@@ -414,11 +413,11 @@ class Proposal:
             updates=updates,
             roster=next_roster(self.round, peers, self._alive, self._absent, self._shape.rules),
             absent=list(self._absent),
-            participants_total=participants_after(self.round, self._point, contributors, self._shape.rules),
+            participants_total=self.round.participants_total + len(contributors),
             work=next_work(self.round, contributors, self._shape.rules),
             decisions=self._decisions.entries or UNSET,
         )
-        return replace(record, left_out=next_left_out(record, self.round, self._shape.rules))
+        return replace(record, left_out=next_left_out(record, self.round))
 
     def _propose_sums(self, sums: PlanSums) -> list[ProposerEffect]:
         new_results = sums.results()

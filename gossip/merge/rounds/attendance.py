@@ -138,7 +138,7 @@ class Attendance:
         """Return the members that are alive, and those that a proposal leaves out of the electorate.
 
         Departed and failing members are left out only if there is no quorum otherwise, because a member that
-        does not know of it, or runs an older version, refuses a proposal that relies on it. In a robust run,
+        does not know of it refuses a proposal that relies on it. In a robust run,
         departed ones are also left out once they have missed a few merges, which removes them from the roster.
         """
         round_, alive = self._chain.current_round, self.alive()

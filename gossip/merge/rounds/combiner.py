@@ -16,13 +16,7 @@ from gossamer.common.errors import GossamerError
 from gossamer.gossip.merge.context import MergeContext
 from gossamer.gossip.merge.host import BranchHost, ResultRefused
 from gossamer.gossip.merge.messages import BranchHead, Combination, Kept, MergeAccept, MergeRecord
-from gossamer.gossip.merge.rules.combination import (
-    BranchVerdict,
-    Combined,
-    branch_weights,
-    keeps_finished_model,
-    kept_by,
-)
+from gossamer.gossip.merge.rules.combination import BranchVerdict, Combined, branch_weights, kept_by
 from gossamer.gossip.merge.rules.credibility import known_members
 from gossamer.gossip.merge.rules.fork_choice import supersedes
 from gossamer.gossip.merge.rules.record import MergeRound, require
@@ -76,9 +70,7 @@ class Combiner:
         branch, verdict = self._offered
         if self._rivals.is_settled(branch) or self._rivals.deferred_to():
             return None
-        round_ = self._chain.current_round
-        combination = Combination(branch=branch, kept=kept_by(verdict, round_, branch, self._rules))
-        return combination if keeps_finished_model(combination, round_, self._rules) else None
+        return Combination(branch=branch, kept=kept_by(verdict, self._chain.current_round, branch))
 
     @property
     def is_outrun(self) -> bool:
@@ -90,7 +82,7 @@ class Combiner:
         if not (self._rules.distrusts_branches and head and head.record.combines):
             return False
         own = self._chain.current_round.head
-        return any(supersedes(branch, own, self._rules) for branch, _ in self._rivals.to_combine())
+        return any(supersedes(branch, own) for branch, _ in self._rivals.to_combine())
 
     @property
     def needs_rival_weights(self) -> bool:
@@ -99,7 +91,7 @@ class Combiner:
 
     def verdict_on(self, branch: BranchHead) -> Kept | None:
         verdict = self._verdicts.get(branch.record)
-        return verdict and kept_by(verdict, self._chain.current_round, branch, self._rules)
+        return verdict and kept_by(verdict, self._chain.current_round, branch)
 
     async def run(self) -> None:
         while True:
@@ -165,7 +157,7 @@ class Combiner:
         """Examine ``branch``. Return False if that fails, or if a later head of it should be examined instead."""
         is_examined = False
         async with trio.open_nursery() as nursery:
-            if self._rules.decides_forks_by_heads and self._restarts < RESTARTS_MAX:
+            if self._restarts < RESTARTS_MAX:
                 nursery.start_soon(self._cancel_if_outdated, branch, followers, nursery.cancel_scope)
             try:
                 await self._examine(branch, followers)

@@ -61,8 +61,8 @@ class Offers:
         contribution = await self._host.contributions.contribute(
             round_.parent, moved, self._policy.precision(point)
         )
-        if contribution is None or not self._shape.rules.spares_slow_links:
-            return contribution
+        if contribution is None:
+            return None
         is_held = set(contribution.inputs).issubset(handover.inputs or ())
         holder = handover.holder if is_held else None
         owns: bool | UnsetType = False if holder or self._is_poorly_connected() else UNSET

@@ -16,7 +16,7 @@ from collections.abc import Callable
 
 import trio
 
-from gossamer.common.errors import GossamerError, ProtocolUnsupported
+from gossamer.common.errors import GossamerError
 from gossamer.gossip.merge.context import MergeContext
 from gossamer.gossip.merge.messages import REJOIN_PROTOCOL, Rejoin, VotingStatus, WrongParent
 from gossamer.gossip.merge.paxos.waiting import rejoin_wait_text
@@ -112,8 +112,6 @@ class Rejoiner:
             reply: VotingStatus | WrongParent = await self._swarm.call(
                 peer, REJOIN_PROTOCOL, request, VotingStatus | WrongParent
             )
-        except ProtocolUnsupported:
-            confirmed.add(peer)  # Versions without this protocol never rely on departures.
         except GossamerError:
             pass
         else:

@@ -30,7 +30,7 @@ class MergeRules:
     replicas: int = 1
     """Number of members that sum each partition. In a robust run, all of them must sign the sum."""
     agreed_rotation: int = 1
-    """The merges that count as one in the rules for records. It is 1 with ``outer.streaming``, as it was released."""
+    """The merges that count as one in the rules for records. It is 1 with ``outer.streaming``."""
     period_s: float = 60.0
     """Approximate time between merges. A member that is silent for a few periods is no longer waited for."""
     points: int = 0
@@ -39,22 +39,10 @@ class MergeRules:
     """True if all members start from the same weights, so that even the first merge can use updates."""
     adaptive: bool = False
     robust: bool = False
-    spares_slow_links: bool = False
-    """True if a member with a poor connection may decline to own partitions, and hand its inputs over to another."""
-    ranks_by_work: bool = False
-    """True if a branch ranks by its tokens, and being finished gives it no rank."""
-    favors_final_merge: bool = False
-    """True if, of two branches, the one whose final merge has more contributors wins."""
-    combines_branches: bool = False
-    """True if branches that meet are averaged. Otherwise one of them is dropped."""
-    decides_forks_by_heads: bool = False
-    """True if ``fork_choice.decides_over`` selects the side that combines them. Otherwise members count followers."""
     distrusts_branches: bool = False
     """True if a rival branch may be forged, so that its weight is capped and its counts are checked."""
     adapts_momentum: bool = False
     """True if owners report the dispersion of their inputs."""
-    has_repairs: bool = False
-    """True if a rollback may lower the learning rate, and votes name a merge by the digest of its results."""
     stewards: tuple[str, ...] = ()
     """The stewards that the spec names. Without any, the members vote."""
     weighting: Weighting = field(default_factory=Weighting)
@@ -63,13 +51,10 @@ class MergeRules:
         """Return whether no scheduled merge follows. In a custom schedule, training may still go on."""
         return 0 < self.points <= point
 
-    def ranks_as_finished(self, point: int) -> bool:
-        return not self.ranks_by_work and self.is_last_point(point)
-
     @property
     def early_end_point(self) -> int:
         """The point of a final merge that the members or a steward have asked for, although planned work was left."""
-        return self.points + 1 if self.ranks_by_work else self.points
+        return self.points + 1
 
     @property
     def earns_vote(self) -> bool:
@@ -79,7 +64,7 @@ class MergeRules:
     @property
     def has_seeders(self) -> bool:
         """True if newcomers without a vote pass updates on to each other."""
-        return self.earns_vote and self.spares_slow_links
+        return self.earns_vote
 
     @property
     def checks_sums(self) -> bool:
@@ -122,10 +107,8 @@ class MergeShape:
 
     @property
     def has_handovers(self) -> bool:
-        """True if a contribution can be prepared for later merges. Earlier releases refuse that when streaming."""
-        return (
-            self.rules.spares_slow_links and self.is_frequent and self.rotation == self.rules.agreed_rotation
-        )
+        """True if a contribution can be prepared for later merges. With ``outer.streaming``, it cannot."""
+        return self.is_frequent and self.rotation == self.rules.agreed_rotation
 
     @property
     def partitions(self) -> int:

@@ -49,13 +49,12 @@ class Combined:
     results: list[BlobRef]
 
 
-def kept_by(verdict: BranchVerdict, round_: MergeRound, branch: BranchHead, rules: MergeRules) -> Kept:
-    """Return what to keep in ``round_``. This side may have merged more work, or finished, since the evaluation."""
-    if verdict == "other-if-dominant":
-        own_lead = work.lead(round_.work, branch.work)
-        verdict = "other" if work.lead(branch.work, round_.work) > DOMINANT_RATIO * own_lead else "both"
-    is_only_own_finished = rules.ranks_as_finished(round_.point) and not rules.ranks_as_finished(branch.point)
-    return "own" if verdict == "other" and is_only_own_finished else verdict
+def kept_by(verdict: BranchVerdict, round_: MergeRound, branch: BranchHead) -> Kept:
+    """Return what to keep in ``round_``. This side may have merged more work since the evaluation."""
+    if verdict != "other-if-dominant":
+        return verdict
+    own_lead = work.lead(round_.work, branch.work)
+    return "other" if work.lead(branch.work, round_.work) > DOMINANT_RATIO * own_lead else "both"
 
 
 def combining_record(
@@ -96,7 +95,7 @@ def combining_record(
         work=work.combined(round_.work, branch.work, kept),
         combines=combined.combination,
     )
-    return replace(record, left_out=next_left_out(record, round_, rules))
+    return replace(record, left_out=next_left_out(record, round_))
 
 
 def is_refusal(combination: Combination, rules: MergeRules) -> bool:
@@ -129,7 +128,7 @@ def combined_point(own: BranchHead, combination: Combination, rules: MergeRules)
         return own.point
     if rules.distrusts_branches and combination.kept == "both" and later is not own:
         return own.point
-    if not rules.ranks_by_work or rules.is_last_point(earlier.point) == rules.is_last_point(later.point):
+    if rules.is_last_point(earlier.point) == rules.is_last_point(later.point):
         return later.point
     is_kept = combination.kept in ("both", "own" if later is own else "other")
     leads = [ended.tokens - going.tokens for ended, going in work.side_by_side(later.work, earlier.work)]
@@ -137,29 +136,17 @@ def combined_point(own: BranchHead, combination: Combination, rules: MergeRules)
     return later.point if is_kept and (later.point == rules.points or has_half) else earlier.point
 
 
-def keeps_finished_model(combination: Combination, round_: MergeRound, rules: MergeRules) -> bool:
-    """Return False if ``combination`` drops a finished branch for an unfinished one."""
-    own, other = rules.ranks_as_finished(round_.point), rules.ranks_as_finished(combination.branch.point)
-    return own == other or combination.kept in ("both", "own" if own else "other")
-
-
 def check_combination(
     record: MergeRecord, combination: Combination, round_: MergeRound, shape: MergeShape
 ) -> None:
     """Raise RecordRefused unless ``record`` is the one that ``combination`` gives in ``round_``."""
-    rules = shape.rules
     check_branch_head(combination.branch, shape)
-    is_new = not round_.is_genesis and not contains(round_.head, combination.branch, rules)
+    is_new = not round_.is_genesis and not contains(round_.head, combination.branch)
     require(is_new, "malformed", "a combination with a branch that adds nothing")
-    require(
-        keeps_finished_model(combination, round_, rules),
-        "malformed",
-        "a combination that drops the finished model",
-    )
     expected = combining_record(
         round_,
         Combined(combination, record.results),
-        rules,
+        shape.rules,
         ballot=record.ballot,
         founders=[entry.peer for entry in record.roster],
         absent=record.absent,
@@ -170,9 +157,7 @@ def check_combination(
 
 def check_branch_head(branch: BranchHead, shape: MergeShape) -> None:
     """Raise RecordRefused unless ``branch`` could be combined."""
-    require(shape.rules.combines_branches, "malformed", "a combination in a run that has none")
     require(shape.are_results(branch.results), "shape", "a branch that does not fit the model's shape")
-    require(shape.rules.has_repairs or not branch.repairs, "malformed", "a repair in a run that has none")
     check_ascending([entry.peer for entry in branch.work], "the members of a branch")
     is_plausible = max(branch.height, branch.point, branch.participants_total) < COMBINED_COUNT_MAX
     require(is_plausible, "malformed", "a branch of an impossible length")

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from gossamer.gossip.merge.messages import BranchHead, MergeRecord
-from gossamer.gossip.merge.rules.blob_sizes import MergeRules
 from gossamer.gossip.merge.rules.record import record_hash
 from gossamer.gossip.merge.rules.work import Work, lead, side_by_side
 
@@ -16,21 +15,17 @@ def outranks(participants: int, head: bytes, over_participants: int, over_head: 
     return participants > over_participants or (participants == over_participants and head < over_head)
 
 
-def supersedes(head: BranchHead, other: BranchHead, rules: MergeRules) -> bool:
-    """Return whether a member at ``other`` should move to ``head``. If neither supersedes the other, they are rivals.
-
-    Only runs that combine branches count work. In all others, one of any two heads supersedes the other.
-    """
-    is_finished, is_other_finished = rules.ranks_as_finished(head.point), rules.ranks_as_finished(other.point)
-    if lead(other.work, head.work) or (is_other_finished and not is_finished):
+def supersedes(head: BranchHead, other: BranchHead) -> bool:
+    """Return whether a member at ``other`` should move to ``head``. If neither should move, they are rivals."""
+    if lead(other.work, head.work):
         return False
-    if lead(head.work, other.work) or (is_finished and not is_other_finished):
+    if lead(head.work, other.work):
         return True
     return outranks(head.participants_total, head.record, other.participants_total, other.record)
 
 
-def contains(head: BranchHead, other: BranchHead, rules: MergeRules) -> bool:
-    return head.record == other.record or supersedes(head, other, rules)
+def contains(head: BranchHead, other: BranchHead) -> bool:
+    return head.record == other.record or supersedes(head, other)
 
 
 def decides_over(head: MergeRecord, other: MergeRecord) -> bool:
@@ -44,9 +39,9 @@ def decides_over(head: MergeRecord, other: MergeRecord) -> bool:
     other_strength = _strength(other, head)
     if strength != other_strength:
         return strength > other_strength
-    if leads_first(other.work or (), head.work or ()):
+    if _leads_first(other.work or (), head.work or ()):
         return False
-    return leads_first(head.work or (), other.work or ()) or record_hash(head) < record_hash(other)
+    return _leads_first(head.work or (), other.work or ()) or record_hash(head) < record_hash(other)
 
 
 def voters_at(head: MergeRecord) -> set[str]:
@@ -58,7 +53,7 @@ def _strength(head: MergeRecord, other: MergeRecord) -> tuple[int, int]:
     return len(voters.intersection(other.left_out or ())), len(voters)
 
 
-def leads_first(work: Work, other: Work) -> bool:
+def _leads_first(work: Work, other: Work) -> bool:
     """Return whether ``work`` leads in the first entry that differs. That stays so while both branches grow."""
     pairs = list(side_by_side(work, other))
     return [own.tokens for own, _ in pairs] > [theirs.tokens for _, theirs in pairs]

@@ -52,9 +52,6 @@ from gossamer.gossip.stewards.messages import Decision
 from gossamer.p2p.identity.keys import Signer
 from gossamer.p2p.transport import PeerId
 
-FINAL_BONUS = 1 << 32
-RANKED_TOKENS_MAX = 1 << 30
-"""The most that one record adds to a rank, so that false counts cannot exhaust it."""
 ROSTER_ROUNDS = 3
 """A member leaves the roster when its last contribution is more than this many rounds old."""
 FIXED_OWNERS_MAX = 8
@@ -273,14 +270,12 @@ def may_begin_fork(round_: MergeRound, absent: Collection[str]) -> bool:
     return is_minority and not set(absent).issubset(round_.left_out)
 
 
-def next_left_out(record: MergeRecord, round_: MergeRound, rules: MergeRules) -> list[str] | UnsetType:
+def next_left_out(record: MergeRecord, round_: MergeRound) -> list[str] | UnsetType:
     """Return the ``left_out`` of ``record``: the members that may be on a branch with a better claim to the run.
 
     These are the absent voters, if the others are no majority. If none remains, the newcomers that have contributed
     recently count too, because they may elect themselves elsewhere.
     """
-    if not rules.decides_forks_by_heads:
-        return UNSET
     peers = list(round_.left_out)
     remaining = round_.voters(record.absent)
     if not remaining:
@@ -360,12 +355,12 @@ def owners_in(
     the error feedback of its own partitions only. So do those of a run with closing merges, in which only a
     partition's owner can deliver that error.
 
-    From recipe 2, the partitions are first dealt to the whole roster. A plan that drops a member then moves only that
-    member's partitions, and the other inputs need not be sent again.
+    The partitions are first dealt to the whole roster. A plan that drops a member then moves only that member's
+    partitions, and the other inputs need not be sent again.
     """
     rules, moved = shape.rules, contributors[0].moved
     eligible = eligible_owners(round_, contributors, rules)
-    everyone = sorted(round_.members.union(eligible)) if rules.spares_slow_links else eligible
+    everyone = sorted(round_.members.union(eligible))
     salt = round_.parent
     if shape.closing and rules.replicas == 1 and len(everyone) <= FIXED_OWNERS_MAX:
         salt = round_.run + bytes(8)
@@ -403,30 +398,11 @@ def inputs_to(partition: int, contributions: Sequence[Contribution]) -> list[Blo
     ]
 
 
-def participants_after(
-    round_: MergeRound, point: int, contributors: Sequence[Contribution], rules: MergeRules
-) -> int:
-    """Return the rank of a record of ``round_``: the tokens of its branch, or the number of its contributions.
-
-    Runs that combine branches count tokens in ``work`` instead.
-    In recipes 2 and 3, the contributors of the final merge count for more than any number of others.
-    """
-    if rules.ranks_by_work and not rules.combines_branches:
-        tokens = sum(rules.weighting.work(contributors))
-        return round_.participants_total + min(tokens, RANKED_TOKENS_MAX)
-    count, is_final = len(contributors), rules.favors_final_merge and round_.point < rules.points <= point
-    return round_.participants_total + count + (FINAL_BONUS * (count - 1) if is_final else 0)
-
-
 def next_work(
     round_: MergeRound, contributors: Sequence[Contribution], rules: MergeRules
-) -> list[MemberWork] | UnsetType:
-    if not rules.combines_branches:
-        return UNSET
-    weights = rules.weighting.work(contributors)
-    return work.with_tokens(
-        round_.work, dict(zip((each.peer for each in contributors), weights, strict=True))
-    )
+) -> list[MemberWork]:
+    tokens = rules.weighting.tokens(contributors)
+    return work.with_tokens(round_.work, dict(zip((each.peer for each in contributors), tokens, strict=True)))
 
 
 def median_dispersion(by_owner: Iterable[Sequence[PartitionResult]]) -> int | UnsetType:
@@ -526,8 +502,6 @@ def check_contributions(
     for contribution in contributions:
         fits = contribution.moved == list(moved) and shape.are_inputs(contribution.inputs, moved, first=first)
         require(fits, "shape", "a contribution that does not fit the model's shape")
-        is_plain = contribution.owns is UNSET and contribution.holder is UNSET
-        require(is_plain or shape.rules.spares_slow_links, "malformed", "a contribution under other rules")
         peer, claim = PeerId(contribution.peer), _contribution_claim(run, parent, contribution)
         is_valid = signer.verify(peer, CONTRIBUTION_PURPOSE, claim, contribution.signature)
         require(is_valid, "signature", f"a contribution that {peer} did not sign")

@@ -26,7 +26,6 @@ from gossamer.gossip.merge.rules.record import (
     next_review,
     next_roster,
     next_work,
-    participants_after,
     quorum,
     record_hash,
     repairs_of,
@@ -67,7 +66,7 @@ def check_record(record: MergeRecord, round_: MergeRound, shape: MergeShape, sig
     unchanged = all(record.results[partition] == round_.results[partition] for partition in skipped)
     require(unchanged, "malformed", "a record that changes partitions without averaging them")
     contributors = [contribution.peer for contribution in record.contributors]
-    total = participants_after(round_, record.point, record.contributors, shape.rules)
+    total = round_.participants_total + len(contributors)
     require(record.participants_total == total, "malformed", "a record that miscounts its participants")
     expected_work = next_work(round_, record.contributors, shape.rules)
     require(record.work == expected_work, "malformed", "a record that miscounts its tokens")
@@ -75,7 +74,7 @@ def check_record(record: MergeRecord, round_: MergeRound, shape: MergeShape, sig
     founders = [entry.peer for entry in record.roster]
     expected_roster = next_roster(round_, contributors, founders, record.absent, shape.rules)
     require(record.roster == expected_roster, "malformed", "a record with a wrong roster")
-    expected_left_out = next_left_out(record, round_, shape.rules)
+    expected_left_out = next_left_out(record, round_)
     require(record.left_out == expected_left_out, "malformed", "a record that misstates who was left out")
     check_contributions(record.run, record.parent, record.contributors, record.moved, shape, signer)
     if record.review is not UNSET:
@@ -182,10 +181,8 @@ def _check_results(record: MergeRecord, shape: MergeShape) -> None:
     in_order = moved == sorted(set(moved)) and moved[-1] < shape.partitions == len(record.results)
     require(in_order, "malformed", "partitions that are unknown or out of order")
     rules = shape.rules
-    has_parts = bool(record.review) == rules.robust and bool(record.work) == rules.combines_branches
-    has_parts &= rules.combines_branches or not record.combines
+    has_parts = bool(record.review) == rules.robust and bool(record.work)
     has_parts &= not record.dispersion or (rules.adapts_momentum and bool(record.updates))
-    has_parts &= rules.has_repairs or not repairs_of(record)
     require(has_parts, "malformed", "a record under the rules of another run")
     has_one_source = bool(record.contributors) != bool(record.combines)
     require(has_one_source, "malformed", "a record needs either contributors or a branch to combine")

@@ -16,13 +16,11 @@ NEWCOMER_WEIGHT_DIVISOR = 8
 
 @dataclass(frozen=True, slots=True)
 class Weighting:
-    """The latest recipe's rules for weights. ``roster`` and ``standings`` are those of the round's parent."""
+    """A run's rules for weights. ``roster`` and ``standings`` are those of the round's parent."""
 
     downweights_newcomers: bool = False
     earned: bool = False
     """True if a newcomer's pseudo-gradients have the share that it has earned, instead of a fixed one."""
-    rewards_agreement: bool = False
-    """True if a newcomer that agrees with the voters has its full weight before it has a vote."""
     ignores_idle: bool = False
     """True if members may skip steps. See ``capped_weights``."""
     lead_max: int = WEIGHT_MEDIANS_MAX
@@ -34,10 +32,6 @@ class Weighting:
         newcomers = self._newcomers(contributors, roster)
         capped = capped_weights(claimed, newcomers, ignore_idle=True, light=not self.earned)
         return self._believed(contributors, capped)
-
-    def work(self, contributors: Sequence[Contribution]) -> list[int]:
-        """Return what each contribution adds to the work of its branch."""
-        return self.tokens(contributors)
 
     def _newcomers(self, contributors: Sequence[Contribution], roster: Collection[str]) -> list[int]:
         if not (self.downweights_newcomers and roster):
@@ -66,7 +60,8 @@ class Weighting:
         return weights, trust_in(contributors, standings, established, self.proven(standings))
 
     def proven(self, standings: Sequence[Standing]) -> set[str]:
-        return {each.peer for each in standings if self.rewards_agreement and is_proven(each)}
+        """Return the members that have their full weight even without a vote, because they agree with the voters."""
+        return {each.peer for each in standings if self.earned and is_proven(each)}
 
     def for_scaling(self, record: MergeRecord) -> list[int]:
         """Return the weights that learning rates adapt to."""
@@ -111,16 +106,13 @@ class Weighting:
         if record.combines or (record.review and record.review.restores):
             return {}
         _, trust = self.for_sum(record.contributors, roster, standings, are_updates=bool(record.updates))
-        tokens = self._credited_tokens(record, roster)
+        tokens = self.tokens(record.contributors, roster)
         rejected = rejected_by(record.review.verdicts) if record.review else set()
         return {
             each.peer: tokens[index] * trust[index].share
             for index, each in enumerate(record.contributors)
             if index not in rejected
         }
-
-    def _credited_tokens(self, record: MergeRecord, roster: Collection[str]) -> list[int]:
-        return self.tokens(record.contributors, roster)
 
 
 def capped_weights(

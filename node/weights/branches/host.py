@@ -191,8 +191,8 @@ class NodeBranchHost:
         self._note_move()
         if (own := self._chain.head_record) is None:
             return
-        tokens = self._tokens_lost(own.record, branch, followers)
-        if followers and (tokens or own.record.work) and not self._is_behind():
+        tokens = self._tokens_lost(own.record, branch[-1].record)
+        if followers and not self._is_behind():
             await self._wait_loaded()
         if all(each.record.parent != self._chain.head for each in branch):
             await self._host.write_base()
@@ -235,16 +235,10 @@ class NodeBranchHost:
             while self._host.held.is_recovering:  # noqa: ASYNC110
                 await trio.sleep(POLL_S)
 
-    def _tokens_lost(
-        self, own: MergeRecord, branch: Sequence[CommittedRecord], followers: Collection[PeerId]
-    ) -> int:
-        if own.work:
-            before, after = work_of(own.work, self._local), work_of(branch[-1].record.work or (), self._local)
-            counted = max(0, after.dropped - before.dropped, before.tokens - after.tokens)
-            return tokens_trained(counted, self._chain, self._local)
-        if branch[0].record.parent == self._chain.head:
-            return 0
-        return self._lineage.tokens_lost(self._chain.records(), branch, followers, self._local)
+    def _tokens_lost(self, own: MergeRecord, head: MergeRecord) -> int:
+        before, after = work_of(own.work or (), self._local), work_of(head.work or (), self._local)
+        counted = max(0, after.dropped - before.dropped, before.tokens - after.tokens)
+        return tokens_trained(counted, self._chain, self._local)
 
     # --- dropping a branch ------------------------------------------------------------------------------------
 
@@ -283,8 +277,6 @@ class NodeBranchHost:
         return outcome
 
     def _reason(self) -> str:
-        if not self._spec.combines_branches:
-            return "this run's recipe keeps only one of two branches"
         if self._spec.distrusts_branches:
             return (
                 "a run for strangers keeps a branch only if the voters can confirm that it improves the model"

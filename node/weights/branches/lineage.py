@@ -1,12 +1,12 @@
 """Remembers where each member was last seen on this node's branch, for longer than the records are retained. No I/O.
 
-A fork begins where members part. These *marks* therefore tell how many of this node's tokens a dropped branch holds,
-and where in its data that branch began.
+A fork begins where members part. These *marks* therefore tell at which merge a dropped branch began, and where in this
+node's data.
 """
 
 from __future__ import annotations
 
-from collections.abc import Collection, Sequence
+from collections.abc import Sequence
 
 import msgspec
 
@@ -61,38 +61,6 @@ class Lineage(msgspec.Struct):
         self.last_seen[peer] = self.head
         if len(self.last_seen) > MEMBERS_MAX:
             del self.last_seen[next(iter(self.last_seen))]
-
-    def tokens_lost(
-        self,
-        own: Sequence[CommittedRecord],
-        branch: Sequence[CommittedRecord],
-        followers: Collection[str],
-        local: str,
-    ) -> int:
-        """Return this node's tokens that ``branch`` lacks, given its ``own`` retained records."""
-        theirs = {branch[0].record.parent, *(record_hash(committed.record) for committed in branch)}
-        if not own or record_hash(own[-1].record) in theirs:
-            return 0
-        for index in reversed(range(len(own))):
-            if own[index].record.parent in theirs:
-                return tokens_of(local, own[index:])
-        return self.head.tokens - self._old_fork(branch, theirs, followers).tokens
-
-    def _old_fork(
-        self, branch: Sequence[CommittedRecord], theirs: set[bytes], followers: Collection[str]
-    ) -> Mark:
-        """Find a fork that one of the two sides no longer retains."""
-        if shared := [mark for mark in self.last_seen.values() if mark.record in theirs]:
-            return _latest(shared)
-        oldest = branch[0].record.height
-        may_be_behind = self.head.height < oldest - 1
-        # A member that only passes merges on signs none of them.
-        witnesses = signers(branch[0]).union(followers if may_be_behind else ())
-        marks = [mark for peer, mark in self.last_seen.items() if peer in witnesses]
-        if may_be_behind and not marks:
-            return self.head
-        # The branch's records show that it contains no later mark.
-        return _latest([mark for mark in marks or self.last_seen.values() if mark.height < oldest - 1])
 
     def before(self, tokens: int) -> Mark:
         """Return the latest mark that precedes this node's last ``tokens``."""

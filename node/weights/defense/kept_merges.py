@@ -11,12 +11,7 @@ import trio
 from msgspec.structs import replace
 
 from gossamer.common.errors import GossamerError
-from gossamer.gossip.membership.messages import (
-    MERGES_VOTED_MAX,
-    RESULTS_VOTED_MAX,
-    NamedMerge,
-    RollbackVote,
-)
+from gossamer.gossip.membership.messages import MERGES_VOTED_MAX, NamedMerge, RollbackVote
 from gossamer.gossip.merge.defense.votes import named
 from gossamer.gossip.merge.history.chain import MergeChain
 from gossamer.gossip.merge.messages import MergeRecord
@@ -109,15 +104,14 @@ class KeptMerges:
 
         A rollback is always due. Its results are on disk already, and a repair must never go back beyond it.
         """
-        size, has_repairs = _size_of(record.results), self._node.spec.rules.has_repairs
+        size = _size_of(record.results)
         rotations, rest = divmod(record.height, self._node.spec.model_shards)
         is_lasting = not rest and is_kept_height(rotations, size)
-        is_interim = not rest and has_repairs and is_interim_height(rotations, size)
+        is_interim = not rest and is_interim_height(rotations, size)
         is_due = is_lasting or is_interim or _is_rollback(record)
-        can_be_named = has_repairs or len(record.results) <= RESULTS_VOTED_MAX
         queue = self._offered.statistics()
         has_room = queue.tasks_waiting_receive or (_is_rollback(record) and not queue.current_buffer_used)
-        if is_due and can_be_named and has_room and self._capacity(record.results):
+        if is_due and has_room and self._capacity(record.results):
             merge = RollbackVote(height=record.height, results=tuple(record.results), after=0)
             self._pin(merge)
             kept = Kept(merge, self._node.step, record.point, is_interim=not is_lasting)

@@ -82,7 +82,7 @@ class SpikeResponse:
     @property
     def _needs_repair(self) -> bool:
         curve = self._recorder.curve
-        has_repairs_left = self._spec.rules.has_repairs and self._chain.current_round.repairs < REPAIRS_MAX
+        has_repairs_left = self._chain.current_round.repairs < REPAIRS_MAX
         return has_repairs_left and curve.spikes.has_diverged and not (curve.is_complete or self._is_outdated)
 
     @property

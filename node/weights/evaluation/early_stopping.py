@@ -53,11 +53,7 @@ class EarlyStopping:
         self.requests: EndRequests = (
             DecidedEnd(self._stewardship, rules.points) if node.spec.stewards else FinishRequests(node)
         )
-        self._takes_requests = (
-            node.spec.rules.finishes_on_request
-            and not node.spec.is_custom
-            and schedule.is_final(len(schedule.merge_points))
-        )
+        self._takes_requests = not node.spec.is_custom and schedule.is_final(len(schedule.merge_points))
 
     @property
     def reason(self) -> str:
@@ -81,7 +77,7 @@ class EarlyStopping:
         if not self._takes_requests:
             raise GossamerError(
                 "this run cannot be finished on request",
-                why="that needs recipe = 2 or later, the built-in trainer and a schedule with a final merge",
+                why="that needs the built-in trainer and a schedule with a final merge",
                 fix="merge now, and then export that merge: gossamer merge now",
             )
         if isinstance(self._schedule.plan(), Finished):

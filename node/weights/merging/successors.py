@@ -1,7 +1,7 @@
 """Finds out whether the members that remain can go on from the last merge of a node that stops.
 
 A member that has signed a record holds its results. A sole voter signs alone, so the others are asked for the results'
-manifests instead, which every release answers.
+manifests instead.
 """
 
 from __future__ import annotations

@@ -112,8 +112,7 @@ class PartitionSums:
 
         A record can be binding, so members must not disagree about it. Robust runs leave finer doubts to objections.
         """
-        is_shared = self._values.shape.rules.robust and self._values.rules.spec.rules.agrees_on_scale
-        if is_shared and self._global.state is not None and parent == self._global.head:
+        if self._values.rules.robust and self._global.state is not None and parent == self._global.head:
             return partial(self._values.measure_global, self._global.state, partition), True
         return self._reference_weights(parent, partition), self._is_warming_up()
 
@@ -135,7 +134,7 @@ class PartitionSums:
         Only a robust run can rely on its comparison of the updates instead.
         """
         spec = self._values.rules.spec
-        if not (spec.rules.tolerates_early_growth and self._values.shape.rules.robust):
+        if not self._values.rules.robust:
             return False
         is_new_model = spec.is_from_scratch or isinstance(spec.model, GptSpec)
         return is_new_model and self._trainer.step < spec.optimizer.warmup_steps

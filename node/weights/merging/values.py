@@ -140,7 +140,7 @@ class MergeValues:
         self._updates = rules.outer.optimizer
         self.size = trainer.size
         raise_memory_budget(MEMORY_BYTES_PER_VALUE * trainer.layout.total)
-        self._residuals = self._empty_residuals()
+        self._residuals = Residuals(self.partitions.sizes, self.size)
         self._sums_made: dict[int, dict[BlobRef, PartitionSum]] = {}
         """This round's lossily compressed sums, per partition."""
         self._applied: dict[tuple[int, BlobRef], BlobRef] = {}
@@ -571,11 +571,7 @@ class MergeValues:
 
     def forget_residuals(self) -> None:
         """After a rollback, they would bring back a part of the updates that it has undone."""
-        self._residuals = self._empty_residuals()
-
-    def _empty_residuals(self) -> Residuals:
-        rules = self.rules.spec.rules
-        return Residuals(self.partitions.sizes, self.size, drops_scale_rounding=rules.drops_scale_rounding)
+        self._residuals = Residuals(self.partitions.sizes, self.size)
 
     async def compute_residuals(self) -> None:
         """Compute the error-feedback residuals after a merge, so that the next merge need not."""

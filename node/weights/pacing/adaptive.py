@@ -52,7 +52,6 @@ from gossamer.node.weights.pacing.pauses import (
     counted_heartbeats,
     paused_members,
 )
-from gossamer.node.weights.pacing.reported_epochs import ReportedEpochs
 from gossamer.node.weights.pacing.schedule import Finished, MemberProgress, NodeSchedule
 from gossamer.node.weights.pacing.shares import SharePace
 from gossamer.node.weights.pacing.speed_limit import SpeedLimit
@@ -100,7 +99,7 @@ class AdaptivePace:
         self._left_s: float | None = None
         """The time until the run ends, as of the last poll."""
         self._delay_warnings = DelayWarnings(self._name_of)
-        self.epoch_limit: EpochLimit | ReportedEpochs | None = None
+        self.epoch_limit: EpochLimit | None = None
         self._paced_s = -math.inf
         """When the last step began, if this node is pausing for slower members."""
         self._skipped = 0
@@ -262,7 +261,7 @@ class AdaptivePace:
     def _owners(self, members: int) -> int:
         """Return the number of members that may own partitions, which excludes newcomers without a vote."""
         voters = sum(map(self._contact.members.is_established, self._contact.swarm.alive()))
-        return max(1, min(voters, members) - (self._slow_count if self._shape.rules.spares_slow_links else 0))
+        return max(1, min(voters, members) - self._slow_count)
 
     def _closing_bytes(self, members: int) -> float:
         if not (self._contact.allowances and self._shape.closing):
@@ -395,30 +394,19 @@ class AdaptivePace:
         spec = self._node.spec
         reader = self._trainer.reader  # A paused node has none.
         if not self.epoch_limit and reader and spec.shared_data and spec.shared_data.epochs:
-            self.epoch_limit = (
-                EpochLimit(spec, reader.count, self._contact.local)
-                if spec.rules.ends_by_merged_work
-                else ReportedEpochs(spec, reader.count)
-            )
-        if isinstance(self.epoch_limit, EpochLimit):
-            point = merger.chain.current_round.point
-            is_reached = point <= self._schedule.points_passed
-            self.epoch_limit.update(
-                merger.chain,
-                head_step=self._step_at(point) - slack_steps if is_reached else None,
-                steps_per_token=self._steps_per_token(),
-                now_s=trio.current_time(),
-            )
-            self.epoch_limit.hold_at(self.speed_limit.step_max())
-        elif self.epoch_limit:
-            proven = merger.proven_newcomers
-            self.epoch_limit.update(
-                readings_of(self._contact, reader, self._node.steps_per_s, proven),
-                reached_step=self._step_at(self._schedule.points_passed) - slack_steps,
-                now_s=trio.current_time(),
-                newcomers=proven,
-            )
-        return self.epoch_limit.step if self.epoch_limit else 0.0
+            self.epoch_limit = EpochLimit(spec, reader.count, self._contact.local)
+        if not self.epoch_limit:
+            return 0.0
+        point = merger.chain.current_round.point
+        is_reached = point <= self._schedule.points_passed
+        self.epoch_limit.update(
+            merger.chain,
+            head_step=self._step_at(point) - slack_steps if is_reached else None,
+            steps_per_token=self._steps_per_token(),
+            now_s=trio.current_time(),
+        )
+        self.epoch_limit.hold_at(self.speed_limit.step_max())
+        return self.epoch_limit.step
 
     def _steps_per_token(self) -> float:
         """Steps differ in their trained tokens. One is left out, so that a few short ones do not end the run early."""

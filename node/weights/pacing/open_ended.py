@@ -31,9 +31,8 @@ class OpenEndedPace(AdaptivePace):
 
     def heartbeat(self, beat: Heartbeat) -> Heartbeat:
         program = self._trainer
-        if self._node.spec.rules.shares_program_state:
-            fingerprint = program.fingerprints[-1] if program.fingerprints else UNSET
-            beat = replace(beat, steps_total=program.length or beat.steps_total, fingerprint=fingerprint)
+        fingerprint = program.fingerprints[-1] if program.fingerprints else UNSET
+        beat = replace(beat, steps_total=program.length or beat.steps_total, fingerprint=fingerprint)
         return super().heartbeat(beat)
 
     def _members(self) -> dict[PeerId, MemberPace]:

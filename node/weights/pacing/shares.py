@@ -26,8 +26,10 @@ from gossamer.training.data.sharing import EPOCHS_RATIO_MAX
 from gossamer.training.spec.run_spec import RunSpec
 from gossamer.training.spec.step_plan import StepPlan
 
+SLOWDOWN_AMONG_FRIENDS = 10
+"""The default of ``train.slowdown_max``."""
 SLOWDOWN_AMONG_STRANGERS = 4
-"""The default of ``train.slowdown_max`` in a run that anyone can join."""
+"""Its default in a run that anyone can join."""
 STRETCH_MAX = 10
 """A share is given up if it needs more than this many times the steps that the schedule has left."""
 STEPS_FACTOR_MAX = 3
@@ -75,13 +77,8 @@ class Delay(NamedTuple):
 
 
 def slowdown_max_of(spec: RunSpec) -> int:
-    if not spec.rules.has_shares:
-        return 1
-    if spec.train.slowdown_max:
-        return spec.train.slowdown_max
-    if spec.merge.newcomers:
-        return SLOWDOWN_AMONG_STRANGERS
-    return spec.rules.slowdown_among_friends
+    default = SLOWDOWN_AMONG_STRANGERS if spec.merge.newcomers else SLOWDOWN_AMONG_FRIENDS
+    return spec.train.slowdown_max or default
 
 
 def shares_of(readings: Iterable[Reading], *, steps: int, batch: int) -> list[Share]:

@@ -27,7 +27,7 @@ class StoredShares:
     """``shares`` is None if the run waits for no absent member. A stranger must not be able to hold it up."""
 
     def __init__(self, spec: RunSpec, runtime: Runtime) -> None:
-        waits = spec.rules.awaits_absent_shares and not (spec.merge.newcomers or spec.shared_data)
+        waits = not (spec.merge.newcomers or spec.shared_data)
         self.shares = KnownShares(runtime.wall_time_s) if waits else None
         self._disk = runtime.disk
         self._saved: list[KnownShare] = []

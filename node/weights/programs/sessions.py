@@ -185,7 +185,7 @@ class ProgramSessions:
         await self._catch_up(program)
         # Members that wait for each other start at the same step, whichever is released first.
         step = program.step or (trainer.step if program.continues else self._entry_step(program))
-        if not program.step and node.spec.rules.shares_program_state:
+        if not program.step:
             beats = self._heartbeats()
             await self._states.update(step, sorted(beats, key=lambda peer: -beats[peer].step))
         if node.is_held:
