@@ -137,7 +137,7 @@ class Member:
                     " Create an EMA or a target network after this point, or make it a part of the model"
                 )
             self.state = SharedState(launcher.run, self._connection.peer, step)
-            position, loaded = self._load_state(spec)
+            position, loaded = self._load_state()
             fingerprints.check(check_custom(spec).frozen, spec.name, excused=loaded)
             return position, loaded
 
@@ -157,7 +157,7 @@ class Member:
             )
         return names
 
-    def _load_state(self, spec: RunSpec) -> tuple[ProgramPosition, list[str]]:
+    def _load_state(self) -> tuple[ProgramPosition, list[str]]:
         if (state := read_state(self._launcher.run_folder)) is not None:
             return state.position, self._unmerged.load(state)
         if self._connection.has_had_company and self._unmerged.buffer_names:

@@ -18,7 +18,6 @@ from gossamer.common.errors import (
     GossamerError,
     MalformedMessage,
     PeerUnreachable,
-    ProtocolUnsupported,
     StreamBroken,
     TransportError,
 )
@@ -247,9 +246,7 @@ class _HolderStream:
         fetcher, download, peer = self._fetcher, self._download, self._peer
         await fetcher.reach(peer)
         if download.is_slow or await fetcher.transport.request_size(peer) is not None:
-            # If the holder does not support range requests, fall back to whole chunks.
-            with contextlib.suppress(ProtocolUnsupported):
-                await RangeFetch(fetcher.range_source(peer), download, self._limiter).run()
+            await RangeFetch(fetcher.range_source(peer), download, self._limiter).run()
             if not download.missing:
                 return
         stream = await fetcher.transport.open_stream(peer, BLOB_PROTOCOL)

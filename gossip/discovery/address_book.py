@@ -31,7 +31,7 @@ from gossamer.common.limits import Limits
 from gossamer.gossip.address_ranges import most_diverse, range_of, ranges_of
 from gossamer.gossip.disk import Disk
 from gossamer.gossip.stored_file import INDENTED_JSON, StoredFile
-from gossamer.p2p.identity.keys import is_peer_id, public_key_of
+from gossamer.p2p.identity.keys import public_key_of
 from gossamer.p2p.libp2p.relay.client import split_circuit
 from gossamer.p2p.libp2p.security.foreign_keys import id_bytes
 from gossamer.p2p.transport import PeerId, PeerInfo
@@ -98,18 +98,6 @@ def is_libp2p_id(text: str) -> bool:
     except ValueError:
         return False
     return text.isalnum()  # The decoder ignores trailing white space.
-
-
-def has_foreign_relay(address: str) -> bool:
-    """Return whether ``address`` uses a relay without an Ed25519 id. Earlier releases reject such addresses."""
-    circuit = split_circuit(address)
-    return circuit is not None and not is_peer_id(circuit[1])
-
-
-def without_foreign_relays(addresses: Sequence[str]) -> list[str]:
-    """Remove circuits through foreign relays, unless they are the only circuits."""
-    native = [address for address in addresses if not has_foreign_relay(address)]
-    return native if any(map(split_circuit, native)) else list(addresses)
 
 
 def _is_host(family: str, host: str) -> bool:

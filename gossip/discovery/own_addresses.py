@@ -12,7 +12,6 @@ from collections import Counter
 from collections.abc import Callable, Collection, Sequence
 
 from gossamer.gossip.address_ranges import SCOPES, is_public_host, scope_of
-from gossamer.gossip.discovery.address_book import without_foreign_relays
 from gossamer.p2p.libp2p.relay.client import split_circuit
 from gossamer.p2p.libp2p.tcp.listening import host_and_port, multiaddr_of
 from gossamer.p2p.transport import Transport
@@ -136,7 +135,7 @@ class OwnAddresses:
     def ranked(self) -> list[str]:
         """Return the announced addresses, with the most widely reachable first and doubtful ones last."""
         return sorted(
-            without_foreign_relays(self.transport.local.addresses),
+            self.transport.local.addresses,
             key=lambda address: (
                 self.is_doubtful(address) and scope_of(address) == "anyone",
                 address not in self.manual,

@@ -81,9 +81,6 @@ class PresencePoller:
     def present(self) -> dict[PeerId, Presence]:
         return {peer: entry.presence for peer, entry in self._entries.items() if entry.presence is not None}
 
-    def is_unsupported_by(self, peer: PeerId) -> bool:
-        return peer in self._entries and self._entries[peer].unsupported
-
     async def run(self, candidates: Callable[[], Collection[PeerId]]) -> None:
         """Until cancelled, answer polls and poll both the connected ``candidates()`` and any peer that polls us."""
         serve_calls(

@@ -49,10 +49,6 @@ class StartGate:
             if presence.wait_for and not self.state.started and (replaces or not self.state.wait_for):
                 self.state = GateState(wait_for=presence.wait_for, inherited=True)
 
-    def record_old_member(self) -> None:
-        """Record that a member runs a release without the presence protocol, so no reply will come."""
-        self._informed = True
-
     def may_open(self, *, ready: int, ready_for_s: float) -> bool:
         """Return whether training may start. ``ready`` includes this node, which has been ready for ``ready_for_s``."""
         if self.wait_for is None:

@@ -118,13 +118,11 @@ class BranchForgers:
             updates=real.updates,
             roster=rules.next_roster(round_, [local], identities, absent, merge_rules),
             absent=list(absent),
-            participants_total=rules.participants_after(
-                round_, merge_rules.points, contributors, merge_rules
-            ),
+            participants_total=round_.participants_total + len(contributors),
             work=rules.next_work(round_, contributors, merge_rules),
             decisions=real.decisions,
         )
-        return replace(record, left_out=rules.next_left_out(record, round_, merge_rules))
+        return replace(record, left_out=rules.next_left_out(record, round_))
 
     def _with_review(self, record: MergeRecord, round_: MergeRound) -> MergeRecord:
         signer = self._nodes[0].runtime.signer

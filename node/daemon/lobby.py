@@ -210,8 +210,6 @@ class Lobby:
         node, since_s = self._node, trio.current_time()
         while not self.gate.state.started:
             ready = self._ready()
-            if any(map(self.presence.is_unsupported_by, ready)):
-                self.gate.record_old_member()
             if node.step:
                 self._open("this run has already begun")
             elif self.gate.may_open(ready=len(ready), ready_for_s=trio.current_time() - since_s):

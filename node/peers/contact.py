@@ -20,7 +20,7 @@ import trio
 from gossamer.common.errors import GossamerError
 from gossamer.common.limits import Limits
 from gossamer.gossip.address_ranges import best_public_address, scope_of
-from gossamer.gossip.discovery.address_book import AddressBook, parse_peer_address, without_foreign_relays
+from gossamer.gossip.discovery.address_book import AddressBook, parse_peer_address
 from gossamer.gossip.discovery.advert_table import ADVERT_LIFETIME_S
 from gossamer.gossip.discovery.adverts import AdvertExchange
 from gossamer.gossip.discovery.connection_manager import ConnectionManager
@@ -222,7 +222,7 @@ class Contact:
     def _best_address_of(self, neighbour: PeerInfo) -> str:
         """Prefer a public address that we have dialled, or a relay circuit. Other addresses may be guesses."""
         dialled = self.transport.dialled(neighbour.peer)
-        addresses = without_foreign_relays(neighbour.addresses)
+        addresses = neighbour.addresses
         safe = [each for each in addresses if each == dialled or split_circuit(each) is not None]
         return best_public_address([each for each in safe if scope_of(each) == "anyone"] or addresses)
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import math
 from collections import defaultdict
-from collections.abc import Callable, Collection, Iterator
+from collections.abc import Callable, Iterator
 
 import structlog
 import trio
@@ -46,15 +46,12 @@ def _present(contact: Contact) -> list[Member]:
     ]
 
 
-def readings_of(
-    contact: Contact, reader: SharedReader | None, steps_per_s: float, newcomers: Collection[str] = ()
-) -> Iterator[Reading]:
-    """Yield the reports of established members and of ``newcomers``. ``reader`` and ``steps_per_s`` are this node's."""
-    if reader and (contact.members.is_established(contact.local) or contact.local in newcomers):
+def readings_of(contact: Contact, reader: SharedReader | None, steps_per_s: float) -> Iterator[Reading]:
+    """Yield the reports of established members. ``reader`` and ``steps_per_s`` are this node's."""
+    if reader and contact.members.is_established(contact.local):
         yield Reading(contact.local, _claim_of(reader), steps_per_s)
     for member in _present(contact):
-        is_counted = contact.members.is_established(member.peer) or member.peer in newcomers
-        if is_counted and (claim := member.heartbeat.data):
+        if contact.members.is_established(member.peer) and (claim := member.heartbeat.data):
             yield Reading(member.peer, claim, member.heartbeat.steps_per_s, member.unheard_s)
 
 

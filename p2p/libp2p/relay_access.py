@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING
 
 import trio
 
-from gossamer.common.errors import PeerUnreachable, ProtocolUnsupported
+from gossamer.common.errors import PeerUnreachable
 from gossamer.common.limits import Limits
 from gossamer.p2p.identity.keys import is_peer_id
 from gossamer.p2p.libp2p.protocols.identify import AGENT
@@ -111,9 +111,8 @@ class RelayAccess:
     async def _identifies_as_gossamer(self, relay: PeerInfo) -> bool:
         """Run identify over the public transport, which reveals nothing about the run to a stranger."""
         await self.public.connect(relay)
-        with contextlib.suppress(ProtocolUnsupported):  # Only early Gossamer releases lack identify.
-            if (await self.public.identify.ask(relay.peer)).agent != AGENT:
-                return False
+        if (await self.public.identify.ask(relay.peer)).agent != AGENT:
+            return False
         await self.public.disconnect(relay.peer, "reconnecting as a member")
         return True
 

@@ -14,7 +14,6 @@ from collections.abc import Callable, Sequence
 import trio
 
 from gossamer.common.errors import CallRefused
-from gossamer.gossip.discovery.address_book import has_foreign_relay
 from gossamer.gossip.discovery.dht.client import DhtClient, usable_contacts
 from gossamer.gossip.discovery.dht.provider_records import ProviderStore, RecordRefused, sign_record
 from gossamer.gossip.discovery.dht.routing_table import BUCKET_MAX, peer_key
@@ -183,8 +182,7 @@ class DhtService:
                 self._hint(PeerInfo(PeerId(record.peer), tuple(record.addresses)))
 
         holders = await self.client.find(self._key, on_provider)
-        native = [address for address in self._transport.local.addresses if not has_foreign_relay(address)]
-        addresses = native[: self._limits.addresses_per_peer_max]
+        addresses = self._transport.local.addresses[: self._limits.addresses_per_peer_max]
         if addresses:
             own = sign_record(self._signer, self._key, addresses, now_unix_s=self._wall_time_s())
             self.store.put(own, now_unix_s=self._wall_time_s())

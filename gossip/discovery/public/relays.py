@@ -28,7 +28,7 @@ from gossamer.gossip.discovery.public.bootstrap import IF_SILENT, known_public_n
 from gossamer.gossip.discovery.public.dht_client import PublicDhtClient, is_global_address
 from gossamer.gossip.disk import Disk
 from gossamer.gossip.stored_file import JSON, StoredFile
-from gossamer.p2p.identity.keys import Identity, is_peer_id
+from gossamer.p2p.identity.keys import Identity
 from gossamer.p2p.libp2p.protocols.binary_addresses import PACKED_BYTES_MAX
 from gossamer.p2p.libp2p.protocols.kad_messages import content_key
 from gossamer.p2p.libp2p.relay.client import circuit_address, split_circuit
@@ -102,8 +102,7 @@ async def find_relays(
                 nursery.start_soon(check, node)
     if not nodes:
         return None
-    # Earlier releases accept only relays with Ed25519 ids. Otherwise the fastest to answer, probably near, come first.
-    relays.sort(key=lambda relay: not is_peer_id(relay[0]))
+    # The fastest to answer, which are probably near, come first.
     return [PeerInfo(peer, (address,)) for peer, address in most_diverse(relays, len(relays)).items()]
 
 
