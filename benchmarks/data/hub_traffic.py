@@ -75,7 +75,7 @@ def extents_by_place(hub: HubLayout) -> tuple[ShardLayout, list[tuple[Extents, E
     files = remote_sources(RemoteData(b"", listed, lambda *_: b""))
     if hub.suffix == ".json":
         files = [replace(file, access="array") for file in files]
-    layout = ShardLayout(files, hub.row_group_mb * MB, economizes_downloads=True)
+    layout = ShardLayout(files, hub.row_group_mb * MB)
     edges = (place * len(layout) // PLACES for place in range(PLACES + 1))
 
     def extents_of(shard: int) -> Extents:

@@ -30,7 +30,6 @@ from gossamer.training.data.batches.corpus import Corpus
 from gossamer.training.data.loading.location import DataLocation
 from gossamer.training.data.loading.user_data import UserData
 from gossamer.training.data.read_report import ReadProgress, ReadReport
-from gossamer.training.data.reading_rules import CURRENT_RULES
 
 CASES = {"jsonl": "sharegpt.jsonl", "json": "alpaca.json", "csv": "sheet.csv", "tokens": "completions.jsonl"}
 QUESTION_CHARACTERS, ANSWER_CHARACTERS = 200, 600
@@ -77,7 +76,7 @@ def write_records(case: str, path: Path, characters: int) -> None:
 
 def measure(path: Path, model: Path | None) -> Result:
     """Read ``path``, and tokenize it if there is a ``model``. Imports are not timed."""
-    location = DataLocation(path, cache=path.parent / "tokens", rules=CURRENT_RULES)
+    location = DataLocation(path, cache=path.parent / "tokens")
     encoder = None
     if model is not None:  # These import torch, which would dominate the memory of the other cases.
         from gossamer.training.models.pretrained import Pretrained

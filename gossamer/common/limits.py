@@ -109,7 +109,7 @@ class Limits:
 
     # merges
     merging_members_max: int = 32
-    """Maximum number of live members that are not paused, in a run with recipe 2 or later that merges."""
+    """Maximum number of live members that are not paused, in a run that merges."""
     merge_participants_max: int = 1024
     """Maximum number of members that a merge message may list as contributors, voters or absent."""
     merge_fragments_max: int = 1024

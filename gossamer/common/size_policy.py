@@ -1,6 +1,6 @@
 """Every threshold at which a model or one of its blobs counts as large, and what a node then does differently.
 
-The thresholds for partitions, owners and seeders are part of released recipes, so they must not change.
+The thresholds for partitions, owners and seeders are the same for all members of a run, so they must not change.
 """
 
 from __future__ import annotations
@@ -10,7 +10,7 @@ from dataclasses import dataclass
 SNAPSHOT_VALUES_MAX = 1 << 22
 """A model with more values is encoded straight from its live weights if possible, because a copy is too costly."""
 FINE_PARTITIONS_VALUES_MIN = 1 << 24
-"""From recipe 2, a model this large has more partitions, because its sums take far longer to send than its records."""
+"""A model this large has more partitions, because its sums take far longer to send than its records."""
 PAUSED_COPY_VALUES_MAX = 1 << 25
 """Above this size, a copy of the weights or optimizer state can outlast a step, so steps do not wait for copies."""
 IN_MEMORY_VALUES_MAX = 1 << 26

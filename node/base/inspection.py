@@ -38,12 +38,7 @@ class ModelInfo:
     """The adapters that the run starts from. ``name`` and ``revision`` are then those of their base model."""
     adapter_lora: LoraSpec | None = None
     size: int | None = None
-    inherited: Pretrained | None = None
-    """For a run from scratch: the model with the special ids of its original config, which recipe 4 keeps."""
-
-    @property
-    def from_scratch(self) -> bool:
-        return self.inherited is not None
+    from_scratch: bool = False
 
     def spec(self, *, lora: bool, context: int) -> HuggingFaceSpec:
         """Return the ``[model]`` section of a new run."""
@@ -125,15 +120,16 @@ async def _inspect_folder(
         pretrained = await trio.to_thread.run_sync(plain.with_attachments, folder)
     if size:
         pretrained = await trio.to_thread.run_sync(with_size, pretrained, size)
-    inherited = None
     if from_scratch:
-        pretrained = inherited = await trio.to_thread.run_sync(untrained, pretrained)
+        pretrained = await trio.to_thread.run_sync(untrained, pretrained)
     has_attachments = bool(pretrained.attachments) or pretrained.extra_files != plain.extra_files
     if from_scratch:
         pretrained = await trio.to_thread.run_sync(with_own_special_ids, pretrained)
     sketch = await trio.to_thread.run_sync(_inspect_config, pretrained.config)
     await trio.to_thread.run_sync(partial(pretrained.check_tokenizer, is_new=from_scratch), sketch.vocabulary)
-    return ModelInfo(name, revision, pretrained, sketch, has_attachments, size=size, inherited=inherited)
+    return ModelInfo(
+        name, revision, pretrained, sketch, has_attachments, size=size, from_scratch=from_scratch
+    )
 
 
 def _inspect_config(config: str) -> huggingface.ModelInfo:

@@ -43,11 +43,8 @@ async def spec_with_random_base(
     info = await inspect_model(origin, model.revision or None, from_scratch=True, size=model.size or None)
     await trio.to_thread.run_sync(inspect_for_run, spec, model, info.pretrained.config)
     await trio.to_thread.run_sync(check_fits, info.pretrained.config)
-    pretrained = info.pretrained if spec.rules.derives_special_ids else info.inherited
-    assert pretrained is not None
-    if spec.rules.derives_special_ids:  # A run of an earlier recipe must still resume.
-        await trio.to_thread.run_sync(check_new_model, pretrained.config)
-    await trio.to_thread.run_sync(_write, spec, pretrained, info.config_info.parameters, folder)
+    await trio.to_thread.run_sync(check_new_model, info.pretrained.config)
+    await trio.to_thread.run_sync(_write, spec, info.pretrained, info.config_info.parameters, folder)
     local = replace(model, name=UNSET, revision=UNSET, config_from=model.name)
     return await spec_based_on(replace(spec, model=local), folder)
 
@@ -67,7 +64,7 @@ def _write(spec: RunSpec, pretrained: Pretrained, parameters: int, folder: Path)
             delete_tree(folder)
         require_space(folder, 2 * parameters, "the initial weights", why=why, fix=_FIX)
         folder.mkdir(mode=0o700, parents=True)
-        save_with_random_weights(pretrained, folder, seed=spec.seed, portably=spec.rules.draws_portably)
+        save_with_random_weights(pretrained, folder, seed=spec.seed)
         for file in folder.iterdir():
             sync_file(file)
     except OSError as error:

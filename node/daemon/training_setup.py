@@ -128,7 +128,7 @@ async def open_training(
             learner = await _build_one_byte(context, source)
             service = ModelService(spec, learner.scorer, context.identity.peer)
             training = Training(learner, OwnModel(service, compute))
-            await log_model_notes(training.model.facts, context.disk, is_one_byte=True)
+            log_model_notes(training.model.facts, is_one_byte=True)
         else:
             launcher = TrainerLauncher(context, source, process)
             stack.callback(launcher.close)
@@ -221,7 +221,7 @@ class TrainerLauncher:
                 run=context.spec.train.reading_key(run_id(context.spec)),
                 peer=context.identity.peer,
             )
-        await log_model_notes(built.facts, context.disk, is_one_byte=bool(context.spec.one_byte))
+        log_model_notes(built.facts, is_one_byte=bool(context.spec.one_byte))
 
     async def begin_afresh(self) -> None:
         trainer = self.trainer

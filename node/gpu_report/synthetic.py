@@ -80,7 +80,7 @@ class SyntheticRun:
         """Every trainer starts from the same weights, and reads the same batches."""
         base = self.folder / "base"
         if not base.exists():
-            save_with_random_weights(self.pretrained, base, seed=0, portably=False)
+            save_with_random_weights(self.pretrained, base, seed=0)
         data = DataLocation(self.data_file, cache=self.folder / "tokens")
         return Trainer.build(
             self.spec, data, device=str(device), plan=plan, pretrained=self.pretrained, folder=base

@@ -6,20 +6,14 @@ import importlib.metadata
 
 import structlog
 
-from gossamer.gossip.disk import Disk
 from gossamer.node.model.requests import ModelFacts
-from gossamer.node.state import checkpoints
 from gossamer.training.models.definition.extras import TRANSFORMERS, is_newer
 from gossamer.training.tokens.special_tokens import token_list
-
-SEPARATE_DOCUMENTS = "separate-documents"
-"""This empty file marks a run that has started with its documents in separate sequences."""
 
 log = structlog.get_logger()
 
 
-async def log_model_notes(facts: ModelFacts, disk: Disk, *, is_one_byte: bool = False) -> None:
-    """``disk`` is the run's folder."""
+def log_model_notes(facts: ModelFacts, *, is_one_byte: bool = False) -> None:
     if facts.unit == "token" and is_newer(
         version := importlib.metadata.version("transformers"), TRANSFORMERS
     ):
@@ -41,15 +35,7 @@ async def log_model_notes(facts: ModelFacts, disk: Disk, *, is_one_byte: bool = 
             else "list them as model.lora.train_tokens in a new run    or, for those of the chat template, build on"
             " this run: gossamer train continue more.toml --data PATH",
         )
-    if facts.packs_documents:
-        return
-    log.info("each document gets its own sequence, because this model does not keep packed documents apart")
-    try:
-        await disk.read(SEPARATE_DOCUMENTS)
-    except FileNotFoundError:
-        if await disk.list(checkpoints.FOLDER):
-            log.warning(
-                "corrected result: documents in one sequence no longer see each other",
-                why="earlier releases packed them for this model, so losses before and after are not comparable",
-            )
-        await disk.write_atomic(SEPARATE_DOCUMENTS, b"")
+    if not facts.packs_documents:
+        log.info(
+            "each document gets its own sequence, because this model does not keep packed documents apart"
+        )

@@ -7,7 +7,6 @@ import dataclasses
 import os
 from pathlib import Path
 
-from msgspec import UNSET
 from msgspec.structs import asdict, replace
 
 from gossamer.common.errors import GossamerError, UsageError
@@ -178,12 +177,8 @@ def _has_same_sequences(earlier: RunSpec, spec: RunSpec) -> bool:
     """Return whether the same files give the same sequences in both runs, so that a place in them keeps its meaning."""
 
     def reading(run: RunSpec) -> object:
-        location = with_run_rules(DataLocation(None, may_shard=True), run)
-        return dataclasses.replace(location, economizes_downloads=False), _listings(run)
+        return with_run_rules(DataLocation(None, may_shard=True), run), _listings(run)
 
-    is_streamed = any(source.streamed for source, _ in spec.shared_sources)
-    if is_streamed and earlier.rules.economizes_downloads != spec.rules.economizes_downloads:
-        return False
     return not spec.one_byte and reading(earlier) == reading(spec)
 
 

@@ -93,7 +93,6 @@ def inspect_location(location: DataLocation, name: Path | None = None) -> DataSu
     from gossamer.training.data.documents import DataError
     from gossamer.training.data.loading.user_data import UserData
     from gossamer.training.data.read_report import ReadReport, printable_name
-    from gossamer.training.data.reading_rules import CURRENT_RULES
     from gossamer.training.data.shards.documents import is_sharded
 
     path = name or location.path
@@ -104,7 +103,6 @@ def inspect_location(location: DataLocation, name: Path | None = None) -> DataSu
             why="an .npz file is for an MLP",
             fix=["leave out --model", "or name text, JSON Lines, CSV or Parquet files"],
         )
-    location = replace(location, rules=CURRENT_RULES)
     source = detect_source(location)
     if is_sharded(source, location):
         if source == "text" and location.remote is None:
@@ -191,7 +189,7 @@ def detect_source(location: DataLocation) -> Literal["text", "jsonl"]:
         return "jsonl" if format_of(location.remote.files[0].name) else "text"
     assert location.path is not None
     files = prepared_files(location.path) or find_files(location.path, None, ReadReport())
-    return suitable_source(location.path, files, location.columns, location.rules)
+    return suitable_source(location.path, files, location.columns)
 
 
 def is_labelled_file(path: Path) -> bool:

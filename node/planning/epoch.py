@@ -27,7 +27,6 @@ from gossamer.training.data.loading.user_data import UserData
 from gossamer.training.data.parsing.columns import NO_COLUMNS
 from gossamer.training.data.parsing.records import record_of
 from gossamer.training.data.read_report import ReadReport
-from gossamer.training.data.reading_rules import CURRENT_RULES
 from gossamer.training.data.shards.documents import Source, is_sharded
 from gossamer.training.data.shards.sample import DataSample
 from gossamer.training.data.splits.held_out import HeldOutSize
@@ -144,7 +143,7 @@ def _estimated(
 
 def sample_in(folder: Path, spec: RunSpec) -> DataLocation:
     location = with_run_rules(DataLocation(folder / "sample.jsonl", cache=folder / "tokens"), spec)
-    return replace(location, rules=CURRENT_RULES, held_out=HeldOutSize(share=0), columns=NO_COLUMNS)
+    return replace(location, held_out=HeldOutSize(share=0), columns=NO_COLUMNS)
 
 
 def save_sample(documents: Iterable[Document], folder: Path, spec: RunSpec) -> DataLocation:

@@ -18,7 +18,6 @@ from gossamer.training.data.loading.location import DataLocation
 from gossamer.training.data.parsing.columns import Columns
 from gossamer.training.data.prepared.conversion import Batch, convert
 from gossamer.training.data.read_report import ReadProgress, ReadReport
-from gossamer.training.data.reading_rules import RULES_BY_VERSION
 from gossamer.training.data.shards.documents import Source
 from gossamer.training.spec.shared_data import SharedDataSpec
 
@@ -32,12 +31,11 @@ class Originals(msgspec.Struct, frozen=True):
     encoded_path: bytes
     source: Source
     columns: Columns
-    reader: int
 
     @classmethod
     def of(cls, source: Source, location: DataLocation) -> Originals:
         assert location.path is not None
-        return cls(os.fsencode(location.path.absolute()), source, location.columns, location.rules.version)
+        return cls(os.fsencode(location.path.absolute()), source, location.columns)
 
     @property
     def path(self) -> Path:
@@ -50,8 +48,7 @@ class Originals(msgspec.Struct, frozen=True):
 
     def batches(self, runs_folder: Path, report: ReadReport) -> Iterator[Batch]:
         """Raises DataError."""
-        rules = RULES_BY_VERSION[self.reader]
-        location = DataLocation(self.path, exclude=runs_folder.parent, columns=self.columns, rules=rules)
+        location = DataLocation(self.path, exclude=runs_folder.parent, columns=self.columns)
         return convert(self.source, location, report)
 
     def stamp(self, runs_folder: Path) -> bytes:

@@ -28,13 +28,11 @@ from gossamer.training.inner.memory.memory_plan import FitError, MemoryPlan
 from gossamer.training.inner.trainer import Trainer
 from gossamer.training.models import huggingface
 from gossamer.training.models.pretrained import TOKENIZER, Pretrained
-from gossamer.training.spec.recipe_rules import LATEST
 from gossamer.training.spec.run_spec import RunSpec, parse_run_spec
 
-SPEC = f"""
+SPEC = """
 name = "doctor"
-recipe = {LATEST}
-model = {{ kind = "huggingface", context = 32, lora = {{ rank = 4 }} }}
+model = { kind = "huggingface", context = 32, lora = { rank = 4 } }
 data.source = "jsonl"
 train.batch = 2
 optimizer.warmup_steps = 0

@@ -130,8 +130,6 @@ class TokenizedDocument(NamedTuple):
     """The fields that the chat template does not use."""
     is_chat: bool = False
     """True if the document is in the format of the chat template."""
-    is_converted: bool = False
-    """True if it was a prompt and a completion, which became turns."""
     start_tokens: int = 0
     """In a plain text, the number of tokens that the tokenizer has put before it."""
 
@@ -157,9 +155,6 @@ class Encoder(Protocol):
     @property
     def revision(self) -> str:
         """Changes when some documents may get other tokens although ``digest`` is the same."""
-
-    def has_doubled_tokens(self, tokens: NDArray[np.integer[Any]]) -> bool:
-        """Return whether a start or end token occurs twice in ``tokens``, with at most one token in between."""
 
     def close(self) -> None:
         """Release what the last documents needed. The encoder stays usable."""

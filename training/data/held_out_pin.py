@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable
 from dataclasses import replace
 from pathlib import Path
 
@@ -16,10 +16,9 @@ from gossamer.training.data.files.notes import read_note, write_note
 from gossamer.training.data.loading.location import DataLocation
 from gossamer.training.data.loading.user_data import UserData
 from gossamer.training.data.read_report import ReadProgress, ReadReport
-from gossamer.training.data.shards.documents import SEARCHED_SHARDS_MAX, ShardedData, Shards, Source
+from gossamer.training.data.shards.documents import ShardedData, Shards, Source
 from gossamer.training.data.splits.held_out import (
     PASSAGE_CHARACTERS_MIN,
-    WHOLE_CHARACTERS_MAX,
     HeldKeys,
     HeldOutSize,
     Passage,
@@ -93,7 +92,7 @@ def with_pinned_held_out(source: Source, location: DataLocation) -> DataLocation
     numbered = split.passages(data.documents(ReadReport()))
     held = [each for number, each in numbered if split.held_out[number] and number < split.validation_start]
     pin = HeldOutPin.of(content, split.whole_max, held)
-    unseen = frozenset(split.unseen.tolist() if location.has_unified_reader else ())
+    unseen = frozenset(split.unseen.tolist())
     _store(location, structs.replace(pin, overlap=split.overlap, unseen=unseen))
     return location
 
@@ -122,7 +121,7 @@ def held_out_of(data: ShardedData) -> HeldOutPin:
         if (pin := _inherited(location)) and _may_hold(data.train, pin):
             _store(location, pin := _with_overlap(pin, data.train))
             return pin
-    pin = _split_sample(data) if location.has_unified_reader else _first_candidates(data)
+    pin = _split_sample(data)
     if not len(data.validation):
         _store(location, pin)
     return pin
@@ -138,10 +137,8 @@ def _split_sample(data: ShardedData) -> HeldOutPin:
         validation,
         keep_repeats=data.has_records,
         size=size._replace(share=min(SAMPLE_SHARE_MAX, size.share * scale)),
-        separates=True,
-        rules=data.location.rules,
     )
-    is_held = split.evaluated(size.bytes_max or 0) if validation else split.held_out
+    is_held = split.evaluated(size.bytes_max) if validation else split.held_out
     held = [passage for number, passage in split.passages(train + validation) if is_held[number]]
     # Validation files may ask for trained facts on purpose, so they withhold nothing.
     unseen = frozenset(() if validation else split.unseen.tolist())
@@ -159,7 +156,7 @@ def _sample(shards: Shards, size: HeldOutSize) -> tuple[list[Document], float]:
         progress.add(added := sum(len(document_bytes(each)) for each in documents))
         text, read = text + added, read + shards.size_of(shard)
         scale = shards.size / max(1.0, read) if shard + 1 < len(shards) else 1.0
-        wanted = min(size.bytes_max or 0, size.share * text * scale)
+        wanted = min(size.bytes_max, size.share * text * scale)
         is_enough = len(sample) > 1 and SAMPLE_SHARE_MAX * text >= wanted
         if text >= SAMPLE_TEXT_BYTES_MAX or (is_enough and not shards.is_quick_to_read):
             break
@@ -178,19 +175,6 @@ def _may_hold(shards: Shards, pin: HeldOutPin) -> bool:
     return not kinds.isdisjoint(pin.kinds)
 
 
-def _first_candidates(data: ShardedData) -> HeldOutPin:
-    """The choice of recipe 3."""
-    chosen: dict[int, Passage] = {}
-    share, bytes_max = data.location.held_out
-    assert bytes_max is not None
-    left = bytes_max if len(data.validation) else min(bytes_max, share * data.train.size)
-    candidates = _candidates(data)
-    while left > 0 and (passage := next(candidates, None)):
-        left -= 0 if passage.key in chosen else len(passage.text)
-        chosen[passage.key] = passage
-    return _with_overlap(HeldOutPin.of(data.content, WHOLE_CHARACTERS_MAX, chosen.values()), data.train)
-
-
 def _with_overlap(pin: HeldOutPin, shards: Shards) -> HeldOutPin:
     """Measure the overlap with the first shard, which is a lower bound, unless the pin prevents any more."""
     if pin.unseen:
@@ -200,17 +184,6 @@ def _with_overlap(pin: HeldOutPin, shards: Shards) -> HeldOutPin:
     trained = (each.document for each in first if each.key not in held)
     overlap = Split.of(trained, held.values(), size=HeldOutSize(0), pinned=pin.held_keys()).overlap
     return structs.replace(pin, overlap=max(pin.overlap, overlap, key=lambda each: each.trained))
-
-
-def _candidates(data: ShardedData) -> Iterator[Passage]:
-    """Yield the validation data or else half of the training data, shard by shard in the order of their hashes."""
-    shards = data.validation or data.train
-    for shard in range(min(len(shards), SEARCHED_SHARDS_MAX)):
-        found = passages_of(shards.documents(shard, ReadReport()), WHOLE_CHARACTERS_MAX)
-        distinct = {passage.key: passage for passage in found}
-        yield from (
-            distinct[key] for key in sorted(distinct)[: None if data.validation else len(distinct) // 2]
-        )
 
 
 def _stored(location: DataLocation) -> HeldOutPin | None:

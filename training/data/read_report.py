@@ -88,29 +88,6 @@ class SkipReason(Enum):
         return cls.LONG_WINDOW if "Frame requires too much memory" in str(error) else cls.DAMAGED
 
 
-class Correction(Enum):
-    """A way in which data are now read differently from the first releases."""
-
-    TOOLS = "tool calls, tool results and tool definitions are no longer dropped"
-    REASONING = "reasoning is no longer dropped"
-    WEIGHTS = "answers with weight 0, and answers inside a prompt, are no longer learned"
-    LABELS = "answers that a label marks as bad are no longer learned"
-    SYSTEM = "the system column is no longer dropped"
-    ROLES = "roles such as human and gpt are read as user and assistant"
-    TEMPLATE_INPUTS = "speakers' names and chat_template_kwargs reach the chat template"
-    FORMATS = "records that were skipped or misread are learned"
-    HEADERS = "repeated header rows are no longer learned"
-    SPLITS = "validation and test files are no longer learned"
-    MEDIA = "records about images, audio or video are no longer learned"
-    LOSS_WEIGHT = "answers with a loss_weight of 0 are no longer learned"
-    MISTYPED_ROLES = "conversations with mistyped roles are no longer learned"
-    LAYOUTS = "structured answers and more layouts of records are learned"
-
-
-LATER_CORRECTIONS = (Correction.MEDIA, Correction.LOSS_WEIGHT, Correction.MISTYPED_ROLES, Correction.LAYOUTS)
-"""These also concern runs with ``data.reader = 2``."""
-
-
 class ReportCounts(msgspec.Struct, frozen=True):
     """The findings of a report, in a form that can be stored."""
 
@@ -123,8 +100,6 @@ class ReportCounts(msgspec.Struct, frozen=True):
 
 class ReadReport:
     def __init__(self) -> None:
-        self.has_announced = False
-        """True once the user has been warned of the corrections."""
         self.files = 0
         self.documents = 0
         self._skipped: defaultdict[SkipReason, _Names] = defaultdict(_Names)
@@ -135,8 +110,6 @@ class ReadReport:
         """For each ignored field, the number of records that have it."""
         self.evaluated: list[int] = []
         """The numbers of the documents on which the held-out loss is measured, starting at 1."""
-        self.corrections: list[str] = []
-        """What is now learned differently from the first releases, which read these data wrongly."""
 
     def skip(self, why: SkipReason, name: str = "", *, count: int = 1) -> None:
         if count:
@@ -166,10 +139,6 @@ class ReadReport:
         self._western.extend(counts.western)
         self._repaired.extend(counts.repaired)
         self.ignore(Counter(counts.ignored).elements())
-
-    def correct(self, correction: str) -> None:
-        if correction not in self.corrections:
-            self.corrections.append(correction)
 
     @property
     def skipped_counts(self) -> dict[str, int]:

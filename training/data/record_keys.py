@@ -44,7 +44,6 @@ from gossamer.training.data.parsing.structured_files import (
     parse_line,
 )
 from gossamer.training.data.read_report import ReadReport
-from gossamer.training.data.reading_rules import CURRENT_RULES, ReadingRules
 
 TELLING_CHARACTERS = 20
 """A shorter line or value, such as "yes", is in too many unrelated files."""
@@ -65,12 +64,10 @@ def key_of(text: bytes) -> int:
     return int.from_bytes(blake3(text).digest(8), "big")
 
 
-def keys_of_trained(
-    files: Iterable[DataFile], columns: Columns, rules: ReadingRules, trained: set[int]
-) -> Iterator[int]:
+def keys_of_trained(files: Iterable[DataFile], columns: Columns, trained: set[int]) -> Iterator[int]:
     """Yield the key of all values of each record whose document has a key in ``trained``."""
     for file in files:
-        for record, document in _read(file, columns, rules):
+        for record, document in _read(file, columns):
             if document and key_of(document_bytes(document)) in trained:
                 yield _key_of_values(_values(record))
 
@@ -80,7 +77,7 @@ def keys_to_search(file: DataFile, columns: Columns) -> Iterator[int]:
     if (kind := file_format(file)) in COLUMNAR_FORMATS:
         yield from _keys_of_records(file, columns)
         yield from _keys_of_rows(_columnar_rows(file))
-    elif text := TextFile.detect(file, ReadReport(), CURRENT_RULES):
+    elif text := TextFile.detect(file, ReadReport()):
         with suppress(*READ_ERRORS):
             with text.open() as stream:
                 head = list(islice(iter(lambda: stream.readline(1 << 20), ""), HEADER_ROWS_MAX * 2))
@@ -93,7 +90,7 @@ def keys_to_search(file: DataFile, columns: Columns) -> Iterator[int]:
 
 def _keys_of_records(file: DataFile, columns: Columns) -> Iterator[int]:
     for reading in {columns, NO_COLUMNS}:
-        for number, (record, document) in enumerate(_read(file, reading, CURRENT_RULES)):
+        for number, (record, document) in enumerate(_read(file, reading)):
             if document:
                 yield key_of(document_bytes(document))
             yield from _keys_of_row(record, guesses=number < GUESSED_RECORDS)
@@ -153,10 +150,10 @@ def _values(record: object) -> list[str]:
     return values
 
 
-def _read(file: DataFile, columns: Columns, rules: ReadingRules) -> Iterator[tuple[object, Document | None]]:
+def _read(file: DataFile, columns: Columns) -> Iterator[tuple[object, Document | None]]:
     """Yield each record with all its values, and its document. The reader that trains reports any errors."""
-    reader = RecordReader(columns, rules, ReadReport())
-    source = StructuredFiles(file.path, [], columns, rules)
+    reader = RecordReader(columns, ReadReport())
+    source = StructuredFiles(file.path, [], columns)
     whole = _columnar_rows(file) if file_format(file) in COLUMNAR_FORMATS else None
     with suppress(*_UNREADABLE), closing(source.entries(file, ReadReport())) as entries:
         for _, record in entries:

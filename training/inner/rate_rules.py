@@ -73,26 +73,19 @@ def count_layers(names: Iterable[str]) -> int:
 
 
 def rate_factors(
-    model: ModelScale,
-    *,
-    step_tokens: int = 512,
-    steps: int = 1,
-    trains_a: bool = True,
-    from_small_steps: bool = False,
-    for_narrow_models: bool = False,
+    model: ModelScale, *, step_tokens: int | None = None, steps: int = 1, trains_a: bool = True
 ) -> RateFactors:
-    """Whitened rates grow with the step: at all sizes with ``from_small_steps``, and otherwise above 512 tokens."""
+    """The rates grow with the step. A user's own loop does not know its ``step_tokens``, and gets cautious ones."""
     for_weights = math.pow(model.magnitude / USUAL_MAGNITUDE, 1.4)
     shallowness = min(1, 6 / model.layers)
-    tokens = min(step_tokens, 2048)
+    tokens = min(step_tokens or 512, 2048)
     for_model = for_weights * math.sqrt(320 / model.width) * math.pow(shallowness, 0.75)
     adamw = _clamped(for_model * math.pow(tokens / 128, 0.25), 1.0, RATE_FACTOR_MAX)
-    for_step = tokens / 128 if from_small_steps else max(1, tokens / 512)
+    for_step = tokens / 128 if step_tokens else 1
     # Noise adds up in A and in B, so its effect on their product grows in proportion to the length of the run.
     for_run = math.pow(for_step * min(1, 1000 / steps), 0.25)
     whitened = _clamped(0.87 * for_weights * math.pow(shallowness, 0.25), 0.4, WHITENED_FACTOR_MAX)
-    if for_narrow_models:
-        whitened *= _clamped(FITTED_WIDTH_MIN / model.width, 1.0, NARROW_FACTOR_MAX)
+    whitened *= _clamped(FITTED_WIDTH_MIN / model.width, 1.0, NARROW_FACTOR_MAX)
     # B's rate relies on A growing far beyond its initial values.
     b = for_run * whitened if trains_a else adamw
     rows = {name: for_run * _row_factor(scale, model.width) for name, scale in model.rows.items()}
@@ -105,14 +98,11 @@ def _row_factor(scale: RowScale, width: float) -> float:
 
 
 def rate_factors_in_run(spec: RunSpec, model: ModelScale) -> RateFactors:
-    counts_depth = spec.lora is not None and spec.rules.scales_rate_with_depth
     return rate_factors(
-        model if counts_depth else replace(model, layers=1),
+        model if spec.lora else replace(model, layers=1),
         step_tokens=spec.step_tokens,
         steps=spec.train.steps,
         trains_a=not (spec.lora and spec.lora.freeze_a),
-        from_small_steps=spec.rules.scales_rate_from_small_steps,
-        for_narrow_models=spec.rules.scales_rate_for_narrow_models,
     )
 
 

@@ -597,7 +597,7 @@ def read_checkpoint(
 
 
 def _head_names(spec: RunSpec, task: Task) -> list[str]:
-    if not (spec.rules.keeps_head_from_muon and isinstance(task, TunedModel)):
+    if not isinstance(task, TunedModel):
         return []
     model: Any = task.model
     weight = getattr(model.get_output_embeddings(), "weight", None)

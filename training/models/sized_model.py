@@ -2,7 +2,7 @@
 
 The model is a Qwen3, which is a Llama with QK norm, so transformers and llama.cpp load it. Its embeddings are tied,
 because every merge would have to send a separate head. A spec names only the size, so another shape for the same size
-needs a new recipe.
+would be another run.
 """
 
 from __future__ import annotations

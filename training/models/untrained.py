@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-from contextlib import nullcontext
 from dataclasses import replace
 from pathlib import Path
 
@@ -62,9 +61,9 @@ def untrained(model: Pretrained) -> Pretrained:
     return replace(model, config=untrained_config(model.config), attachments=attachments)
 
 
-def save_with_random_weights(model: Pretrained, folder: Path, *, seed: int, portably: bool) -> None:
+def save_with_random_weights(model: Pretrained, folder: Path, *, seed: int) -> None:
     """Write ``model`` in bf16, as transformers initializes it. Raises OSError."""
-    with torch.random.fork_rng(devices=[]), PortableNormal(seed) if portably else nullcontext():
+    with torch.random.fork_rng(devices=[]), PortableNormal(seed):
         torch.default_generator.manual_seed(seed)
         built = huggingface.build(model.config, torch.device("cpu"))
     try:

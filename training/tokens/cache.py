@@ -8,7 +8,6 @@ releases however a process dies.
 from __future__ import annotations
 
 import contextlib
-import filecmp
 import os
 import shutil
 import tempfile
@@ -17,7 +16,7 @@ from array import array
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any
 
 import msgspec
 import numpy as np
@@ -50,11 +49,9 @@ class TokenStats(msgspec.Struct, frozen=True):
     held_out_digest: str
     summary: str
     revision: str = ""
-    """The encoder's revision. Caches written by the first releases lack it, and the fields below."""
+    """The encoder's revision. A cache with another one is rebuilt."""
     chats: int = 0
     """The number of training records that are in the format of the chat template."""
-    converted: int = 0
-    """The number of those that were a prompt and a completion, and became turns."""
     completions: int = 0
     """The number of training records whose completion follows the prompt as plain text."""
     long_records: LongRecords | None = None
@@ -147,14 +144,6 @@ class TokenWriter:
         (self._folder / "about.json").write_bytes(msgspec.json.encode(metadata))
 
 
-class CacheUpdate(NamedTuple):
-    """Files that are not known to be current are compared with new ones, and replaced only if they differ."""
-
-    is_current: Callable[[TokenFiles], bool]
-    on_replaced: Callable[[TokenStats, TokenStats], None]
-    """Takes the stats of the old files and of the new ones."""
-
-
 def cached(
     cache: Path | None,
     *,
@@ -162,7 +151,7 @@ def cached(
     state: bytes,
     options: bytes,
     make: Callable[[Path], None],
-    update: CacheUpdate,
+    revision: str,
     origin: Path | None = None,
 ) -> TokenFiles:
     """Return the cached token files for this ``data``, ``state`` and ``options``, calling ``make`` on a miss.
@@ -176,10 +165,10 @@ def cached(
         data = b"by content " + data
     names = [blake3(part).hexdigest()[:16] for part in (data, state, options)]
     if cache:
-        return _open_or_make(cache, names, make, update, origin)
+        return _open_or_make(cache, names, make, revision, origin)
     folder = Path(tempfile.mkdtemp(prefix="gossamer-tokens-"))
     try:
-        files = _open_or_make(folder, names, make, update)
+        files = _open_or_make(folder, names, make, revision)
     except BaseException:
         shutil.rmtree(folder, ignore_errors=True)
         raise
@@ -191,7 +180,7 @@ def _open_or_make(
     cache: Path,
     names: list[str],
     make: Callable[[Path], None],
-    update: CacheUpdate,
+    revision: str,
     origin: Path | None = None,
 ) -> TokenFiles:
     entry = cache / "-".join(names)
@@ -201,17 +190,12 @@ def _open_or_make(
             if origin and not entry.exists():
                 entry = _adopted(entry, cache.glob(f"*-{names[1]}-{names[2]}"))
             files = _try_open(entry)
-            if files is None or not update.is_current(files):
-                if files is None:
-                    shutil.rmtree(entry, ignore_errors=True)
-                else:
-                    log.info("checking the tokens that an earlier version cached", activity=True)
+            if files is None or files.stats.revision != revision:
+                files = None  # Windows could not delete mapped files.
+                shutil.rmtree(entry, ignore_errors=True)
                 _clean(cache, names)
-                old, files = files and files.stats, None  # Windows could not replace mapped files.
-                is_replaced = _make(entry, make)
+                _make(entry, make)
                 files = _try_open(entry)
-                if is_replaced and old and files:
-                    update.on_replaced(old, files.stats)
             if origin:
                 (entry / ORIGIN).write_bytes(os.fsencode(origin.resolve()))
                 _remove_orphans(cache)
@@ -241,21 +225,12 @@ def _remove_orphans(cache: Path) -> None:
             shutil.rmtree(note.parent, ignore_errors=True)
 
 
-def _make(entry: Path, make: Callable[[Path], None]) -> bool:
-    """Write ``entry``, and return whether it held different tokens before."""
+def _make(entry: Path, make: Callable[[Path], None]) -> None:
     unfinished = entry.with_name(entry.name + UNFINISHED)
     unfinished.mkdir()
     try:
         make(unfinished)
-        if not entry.exists():
-            replace(unfinished, entry)
-        elif all(filecmp.cmp(entry / name, unfinished / name, shallow=False) for name in _ARRAYS):
-            replace(unfinished / "about.json", entry / "about.json")
-        else:
-            shutil.rmtree(entry)
-            replace(unfinished, entry)
-            return True
-        return False
+        replace(unfinished, entry)
     finally:
         shutil.rmtree(unfinished, ignore_errors=True)
 

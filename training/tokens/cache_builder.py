@@ -25,7 +25,6 @@ from gossamer.training.data.documents import (
 from gossamer.training.data.loading.user_data import UserData
 from gossamer.training.data.parsing.record_tally import BROKEN_SHARE
 from gossamer.training.data.read_report import ReadProgress, ReadReport, SkipReason
-from gossamer.training.data.reading_rules import FIRST_RULES, ReadingRules
 from gossamer.training.data.splits.held_out import HELD_OUT_SHARE, Passage, Split
 from gossamer.training.data.splits.overlap import NO_OVERLAP
 from gossamer.training.models.templates.chat_templates import UnlearnableDocument
@@ -42,9 +41,6 @@ from gossamer.training.tokens.long_records import (
 DOCUMENTS_AT_ONCE = 1024
 BYTES_AT_ONCE = 2 << 20
 """Text tokenized at a time. Tokenizers need several times the size of their input in memory."""
-
-CONVERTED = "prompts and completions become chat turns"
-KEEP_PLAIN = "to keep them as plain text, set plain_completions = true in config.toml"
 
 
 class Part(NamedTuple):
@@ -76,19 +72,18 @@ def write_tokens(
                 f"only {held_out_bytes:,} bytes of the validation data are evaluated (data.held_out_bytes)"
             )
     context = user_data.location.context if user_data else None
-    rules = user_data.location.rules if user_data else FIRST_RULES
-    tolerant = TolerantEncoder(encoder, report, count // BROKEN_SHARE, context, rules)
+    tolerant = TolerantEncoder(encoder, report, count // BROKEN_SHARE, context)
     writer = TokenWriter(folder, encoder.vocabulary)
     held_out: list[Part] = []
     keys = _write_train(parts, held_out, tolerant, writer, ReadProgress("making tokens", size))
     train_tokens = writer.tokens
     evaluated, text = truncate_held_out(sorted(held_out, key=lambda part: part.key), held_out_bytes)
-    chats, converted, completions = tolerant.chats, tolerant.converted, tolerant.completions
+    chats, completions = tolerant.chats, tolerant.completions
     sources = [part.source + 1 for part, document in tolerant.encode(evaluated) if writer.add(document)]
     held_count = len(sources)
     if context and not len(keys) and tolerant.long_records.left_out:
         raise nothing_fits(context, remedy(tolerant.long_records.longest))
-    if not len(keys) or (not held_count and (user_data is None or user_data.location.held_out.is_required)):
+    if not len(keys) or not (held_count or user_data):
         raise tolerant.refusal or DataError(
             f"there is too little text: {train_tokens:,} tokens to train on, {writer.tokens - train_tokens:,} held out",
             why="a token is predicted from the earlier tokens of its document",
@@ -101,9 +96,6 @@ def write_tokens(
         if tolerant.cut_texts and user_data.has_records:
             report.note(describe_cut_texts(tolerant.cut_texts))
         report.evaluated = sorted(set(sources))
-        if converted and report.corrections:  # The reader's warning is then the only one.
-            report.correct(f"{CONVERTED} ({KEEP_PLAIN})")
-        user_data.announce_corrections(report)
     sizes = f"{train_tokens:,} tokens to learn from, {share:.{2 if 0 < share < 0.01 else 0}%} of the text held out"
     stats = TokenStats(
         vocabulary=encoder.vocabulary,
@@ -113,7 +105,6 @@ def write_tokens(
         summary=report.summary(sizes) if user_data else f"the sources of Python's standard library: {sizes}",
         revision=encoder.revision,
         chats=chats,
-        converted=converted,
         completions=completions,
         long_records=tolerant.long_records if context else None,
         overlap=overlap,
@@ -125,10 +116,7 @@ def write_tokens(
 class TolerantEncoder:
     """Skips and counts the documents that cannot be trained on. Raises DataError if the template rejects too many."""
 
-    def __init__(
-        self, encoder: Encoder, report: ReadReport, refused_max: int, context: int | None, rules: ReadingRules
-    ) -> None:
-        self._rules = rules
+    def __init__(self, encoder: Encoder, report: ReadReport, refused_max: int, context: int | None) -> None:
         self._encoder = encoder
         self._report = report
         self._context = context
@@ -137,7 +125,7 @@ class TolerantEncoder:
         self._refused_max = refused_max
         self.refusal: RefusedDocument | None = None
         """The reason why the last skipped document was skipped."""
-        self.chats = self.converted = self.completions = self.cut_texts = 0
+        self.chats = self.completions = self.cut_texts = 0
 
     def encode(self, parts: list[Part]) -> Iterator[tuple[Part, TokenizedDocument]]:
         """Yield the token sequences of each part. A conversation may have several."""
@@ -147,7 +135,7 @@ class TolerantEncoder:
             if isinstance(result, RefusedDocument):
                 self._skip(result)
                 continue
-            if self._rules.repeats_start_tokens and result.start_tokens:
+            if self._context and result.start_tokens:
                 self.repeats_start_tokens = True
                 result = with_repeated_start(result, self._context)
             fitted = fit_record(part.document, result, self._encoder, self._context)
@@ -160,7 +148,6 @@ class TolerantEncoder:
                 continue
             self._report.ignore(result.ignored)
             self.chats += result.is_chat
-            self.converted += result.is_converted
             self.completions += isinstance(part.document, Completion) and not result.is_chat
             yield from ((part, sequence) for sequence in fitted.sequences)
 

@@ -17,7 +17,6 @@ import numpy as np
 from blake3 import blake3
 from numpy.typing import NDArray
 
-from gossamer.common.formatting import pluralize
 from gossamer.training.data.batches.corpus import random_integers, standard_library_files
 from gossamer.training.data.batches.windows import IGNORE_INDEX
 from gossamer.training.data.documents import DataError, Encoder
@@ -25,18 +24,15 @@ from gossamer.training.data.files.fingerprints import fingerprints
 from gossamer.training.data.files.text_files import DataFile
 from gossamer.training.data.loading.location import DataLocation
 from gossamer.training.data.loading.user_data import UserData
-from gossamer.training.data.read_report import ReadReport, log
+from gossamer.training.data.read_report import ReadReport
 from gossamer.training.models.templates.chat_templates import ChatTemplate
-from gossamer.training.tokens.cache import CacheUpdate, TokenArrays, TokenFiles, TokenStats, cached
-from gossamer.training.tokens.cache_builder import CONVERTED, KEEP_PLAIN, write_tokens
+from gossamer.training.tokens.cache import TokenArrays, cached
+from gossamer.training.tokens.cache_builder import write_tokens
 from gossamer.training.tokens.long_records import LongRecords, remedy
 from gossamer.training.tokens.packing import Integers, PackingPlan, concatenated_ranges, cut, grouped, pack
 
 FORMAT = b"2"
 """The version of the cache's files. For changes to some documents' tokens, see ``tokenization.REVISION``."""
-
-SCANNED_TOKENS = 1 << 24
-"""Tokens examined at a time in a pass over the whole cache."""
 
 DIGEST_TOKENS = 1 << 20
 """About this many tokens enter the digest of a data set, so that a large one need not be read at every start."""
@@ -235,9 +231,7 @@ class TokenData:
                 origin=location.path if location.may_shard else None,
                 options=msgspec.msgpack.encode(options),
                 make=partial(write_tokens, user_data, report, encoder, held_out_bytes),
-                update=CacheUpdate(
-                    partial(_is_current, source, encoder), partial(_announce_correction, report)
-                ),
+                revision=encoder.revision,
             )
         )
 
@@ -280,20 +274,9 @@ class TokenData:
 
     def length_warning(self, context: int) -> tuple[str, str] | None:
         """Return what happens to the records that exceed ``context``, and the remedy. None if all of them fit."""
-        files = self._files
-        if records := files.stats.long_records:
-            return (what, remedy(records.longest)) if (what := records.describe(context)) else None
-        is_long = files.lengths > context
-        is_long[is_long] = ~files.loss_mask[files.starts[is_long] + 1]  # Plain text has no prompt.
-        if not is_long.any():
-            return None
-        lengths = files.lengths[is_long]
-        _, kept = self._truncate_prompts(files.starts[is_long], lengths, context)
-        what = (
-            f"{pluralize(len(lengths), 'record')} longer than the context of {context:,} tokens:"
-            f" {(kept < lengths).sum():,} losing the start of the prompt, {(kept > context).sum():,} split mid-turn"
-        )
-        return what, remedy(int(lengths.max()))
+        records = self._files.stats.long_records
+        what = records and records.describe(context)
+        return (what, remedy(records.longest)) if records and what else None
 
     def counts(self, context: int) -> TokenCounts:
         files, train = self._files, self._files.stats.train
@@ -354,31 +337,6 @@ def truncated_tokens(loss_mask: NDArray[np.bool_], context: int) -> int:
         return 0
     prompt = 1 + int(loss_mask[1:].argmax())
     return max(0, min(prompt - context // 2, len(loss_mask) - context))
-
-
-def _is_current(source: str, encoder: Encoder, files: TokenFiles) -> bool:
-    """Return whether cached tokens can be used unchecked. The first releases only ever doubled tokens of plain text."""
-    if files.stats.revision or source == "jsonl":
-        return files.stats.revision == encoder.revision
-    starts = range(0, len(files.tokens), SCANNED_TOKENS)
-    tokens = files.tokens[:-1]  # Without the sentinel.
-    return not any(encoder.has_doubled_tokens(tokens[start : start + SCANNED_TOKENS + 2]) for start in starts)
-
-
-def _announce_correction(report: ReadReport, old: TokenStats, new: TokenStats) -> None:
-    if report.has_announced:
-        return
-    cause, fix = (
-        "the earlier version formatted some of this data wrongly",
-        "see what is trained now: gossamer data show",
-    )
-    if new.converted and not old.converted:
-        cause, fix = CONVERTED, f"{KEEP_PLAIN}    or {fix}"
-    log.warning(
-        "corrected result: this run now trains on other tokens than before the update",
-        why=f"{cause}, so earlier losses are not comparable",
-        fix=fix,
-    )
 
 
 def _share(

@@ -114,8 +114,7 @@ def examples(
         if isinstance(result, RefusedDocument):
             results.append(Example(number, [], skipped=result.what))
             continue
-        if location.rules.repeats_start_tokens:
-            result = with_repeated_start(result, location.context)
+        result = with_repeated_start(result, location.context)
         fitted = fit_record(documents[number - first], result, encoder, location.context)
         parts = list(fitted.sequences)
         if is_private and parts:

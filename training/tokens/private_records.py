@@ -92,7 +92,7 @@ def read_private_records(
     held_out_share, public = _sizes(spec, files.count(), has_validation=files.has_validation)
     parts = files.parts(held_out_share, part or (1, 1))
     # The founder chooses the chat template, and would see a member fail if it refused a certain record.
-    tokenizer = _Tokenizer(TolerantEncoder(encoder, report, RECORDS_MAX, context, location.rules))
+    tokenizer = _Tokenizer(TolerantEncoder(encoder, report, RECORDS_MAX, context))
     held_out: list[Part] = []
     while batch := next_batch(parts, held_out):
         tokenizer.add(batch, context)
@@ -204,9 +204,9 @@ class _RecordFiles:
                     yield Part(key, document, text, is_held_out)
 
     def ledger_keys(self, trained: NDArray[np.uint64]) -> RecordKeys:
-        columns, rules = self._location.columns, self._location.rules
+        columns = self._location.columns
         files = [file for split, reader in self._readers if split == "train" for file in reader.files]
-        whole = keys_of_trained(files, columns, rules, set(trained.tolist()))
+        whole = keys_of_trained(files, columns, set(trained.tolist()))
         stored = np.union1d(trained, np.fromiter(whole, np.uint64))
         others = chain.from_iterable(keys_to_search(file, columns) for file in files if file_format(file))
         return RecordKeys(stored, np.union1d(stored, np.fromiter(others, np.uint64)))

@@ -9,7 +9,6 @@ from msgspec import UNSET
 from gossamer.training.data.documents import DataError
 from gossamer.training.data.loading.location import DataLocation
 from gossamer.training.data.parsing.columns import Columns
-from gossamer.training.data.reading_rules import RULES_BY_VERSION
 from gossamer.training.data.splits.held_out import A_TENTH, HeldOutSize
 from gossamer.training.spec.models import HuggingFaceSpec
 from gossamer.training.spec.run_spec import RunSpec
@@ -23,7 +22,7 @@ EXPANSION_MAX, EXPANDED_BYTES_FREE = 100, 64 << 20
 def may_shard(spec: RunSpec) -> bool:
     """Return whether the members of a run prepare large data as they need it."""
     has_files = isinstance(spec.data, TextDataSpec | JsonlDataSpec)
-    return has_files and spec.rules.has_large_data and spec.train.sampling == "disjoint" and not spec.privacy
+    return has_files and spec.train.sampling == "disjoint" and not spec.privacy
 
 
 def with_run_rules(location: DataLocation, spec: RunSpec) -> DataLocation:
@@ -40,23 +39,12 @@ def with_source_rules(location: DataLocation, spec: RunSpec, shared: SharedDataS
     data = spec.data
     if not isinstance(data, TextDataSpec | JsonlDataSpec):
         return location
-    reading = spec.rules
-    location = replace(
-        location,
-        may_shard=location.may_shard and may_shard(spec),
-        economizes_downloads=spec.rules.economizes_downloads,
-        has_unified_reader=reading.has_unified_reader,
-    )
     if shared:
         location = _with_shared_rules(location, shared)
     share = A_TENTH.share if data.held_out_share is UNSET else data.held_out_share
-    if not spec.rules.has_current_reader:
-        return replace(
-            location, rules=RULES_BY_VERSION[data.reader or 1], held_out=HeldOutSize(share), context=None
-        )
     return replace(
         location,
-        rules=RULES_BY_VERSION[reading.reader],
+        may_shard=location.may_shard and may_shard(spec),
         held_out=HeldOutSize(share, data.held_out_bytes),
         context=spec.model.context if isinstance(spec.model, HuggingFaceSpec) else None,
     )

@@ -30,7 +30,7 @@ _CONVERSATIONS = (
 
 def check_embedded(spec: RunSpec, pretrained: Pretrained) -> None:
     """Raise PretrainedError if every document of a new run would have a token beyond the model's vocabulary."""
-    if not spec.rules.checks_special_tokens or not (missing := pretrained.tokens_without_embeddings()):
+    if not (missing := pretrained.tokens_without_embeddings()):
         return
     with closing(ModelEncoder(pretrained)) as encoder:
         texts = [encoder.template.special_tokens.get("eos_token", "")]
@@ -50,12 +50,7 @@ def with_untrained_tokens(spec: RunSpec, pretrained: Pretrained, folder: Path) -
     """Add the untrained tokens of the model in ``folder`` to ``model.lora.train_tokens``, unless that is empty."""
     model = spec.model
     assert isinstance(model, HuggingFaceSpec)
-    if (
-        not spec.rules.checks_special_tokens
-        or model.lora is UNSET
-        or model.lora.train_tokens == ()
-        or spec.one_byte
-    ):
+    if model.lora is UNSET or model.lora.train_tokens == () or spec.one_byte:
         return spec
     if not supports_deltas(huggingface.build(pretrained.config, torch.device("meta"))):
         return spec

@@ -35,7 +35,7 @@ from gossamer.training.models.templates.prompt_style import PromptStyle, style_o
 RULES = "2"
 """Part of the name of every token cache, so changing it discards them all."""
 REVISION = "3"
-"""Bump it when some documents get other tokens. Existing caches are then checked, and replaced if they differ."""
+"""Bump it when some documents get other tokens. Existing caches are then rebuilt."""
 
 CHUNK_CHARS = 32 << 10
 """Text tokenized at a time. Tokenizers need several times the size of their input in memory."""
@@ -106,14 +106,14 @@ class ModelEncoder:
         return results
 
     def try_encode(self, documents: Sequence[Document]) -> list[TokenizedDocument | RefusedDocument]:
-        originals, documents = documents, [self._as_turns(document) for document in documents]
+        documents = [self._as_turns(document) for document in documents]
         rendered = iter(self._renderer.render([item for item in documents if isinstance(item, Conversation)]))
         items = [next(rendered) if isinstance(item, Conversation) else item for item in documents]
         encoded = self._encoded(
             [text for item in items if not isinstance(item, RefusedDocument) for text in self._marked(item)]
         )
         results: list[TokenizedDocument | RefusedDocument] = []
-        for original, item in zip(originals, items, strict=True):
+        for item in items:
             if isinstance(item, Rendered):
                 *earlier, whole = (next(encoded) for _ in item.samples)
                 results.append(
@@ -123,7 +123,6 @@ class ModelEncoder:
                         tuple(earlier),
                         tuple(item.ignored),
                         is_chat=True,
-                        is_converted=isinstance(original, Completion),
                     )
                 )
             elif isinstance(item, RefusedDocument):
@@ -180,12 +179,6 @@ class ModelEncoder:
         ]
         after_call = [token for token in call[-1:] if token in self._added and self._added[token].special]
         return tuple(dict.fromkeys([*after_answer[-1:], *after_call, *end]))
-
-    def has_doubled_tokens(self, tokens: NDArray[np.integer[Any]]) -> bool:
-        single = [
-            self.tokenizer.token_to_id(text) for text in (self._begin_text, self._single_end_text) if text
-        ]
-        return any((np.diff(np.flatnonzero(tokens == token)) <= 2).any() for token in single)
 
     def _as_turns(self, document: Document) -> Document:
         if not isinstance(document, Completion) or not self.template.is_own:

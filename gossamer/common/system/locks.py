@@ -1,6 +1,6 @@
 """Advisory file locks, which the system releases when the descriptor is closed or its process dies.
 
-On Linux and macOS they are flocks, as in every release. Windows' locks also block reads and writes, so there they
+On Linux and macOS they are flocks. Windows' locks also block reads and writes, so there they
 cover one byte far beyond the end of the file.
 """
 

@@ -77,7 +77,6 @@ class Corpus:
             for number, passage in split.passages(data.documents(ReadReport()))
             if split.train[number] or split.held_out[number]
         )
-        data.announce_corrections(report)
         corpus = cls._split(
             b"".join(text for _, number, text in passages if split.train[number]),
             b"".join(text for _, number, text in passages if split.held_out[number]),

@@ -203,10 +203,6 @@ def is_compressed(path: Path) -> bool:
     return _raw_head(path).startswith(COMPRESSION_MAGIC)
 
 
-def is_xz_or_bzip2(path: Path) -> bool:
-    return _raw_head(path).startswith((_XZ_MAGIC, *_BZIP2_MAGIC))
-
-
 def content_head(path: Path) -> bytes:
     """Return the first bytes of a regular file after decompression, or none if it is unreadable."""
     head = _raw_head(path)

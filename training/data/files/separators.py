@@ -7,7 +7,6 @@ from collections.abc import Iterator
 
 from gossamer.training.data.documents import Text
 from gossamer.training.data.read_report import ReadReport
-from gossamer.training.data.reading_rules import ReadingRules
 
 END_MARKERS = ("<|endoftext|>", "<|end_of_text|>", "</s>", "<eos>")
 """The usual end tokens of tokenizers."""
@@ -27,26 +26,20 @@ NUMBERED_LINES_MIN = 20
 NUMBERED_SHARE_MIN = 0.9
 
 
-def separated(text: Text, report: ReadReport, rules: ReadingRules) -> Iterator[Text]:
+def separated(text: Text, report: ReadReport) -> Iterator[Text]:
     """Yield the texts between the separators in ``text``, which is a file or a part of one."""
-    pages = _wet_pages(text, report, rules) if rules.splits_at_separators else None
-    if pages is not None:
+    if (pages := _wet_pages(text, report)) is not None:
         yield from pages
-    elif rules.splits_at_separators:
-        yield from _between_markers(_without_line_ids(text, report, rules), report)
     else:
-        yield text
+        yield from _between_markers(_without_line_ids(text, report), report)
 
 
-def _wet_pages(text: Text, report: ReadReport, rules: ReadingRules) -> list[Text] | None:
+def _wet_pages(text: Text, report: ReadReport) -> list[Text] | None:
     """Return the pages in a part of a WET file, or None if ``text`` is to be read otherwise."""
     if "Content-Length: " not in text.text and "WARC/1." not in text.text:
         return None
     *pages, rest = _WET_HEADER.split(text.text)
     if not pages:
-        return None
-    if not rules.cleans_corpora:
-        report.note("WARC headers are learned as text in this run's recipe")
         return None
     report.note("WARC headers separate texts, and are not learned")
     ends = [*(True for _ in pages), text.ends]
@@ -57,9 +50,9 @@ def _wet_pages(text: Text, report: ReadReport, rules: ReadingRules) -> list[Text
     ]
 
 
-def _without_line_ids(text: Text, report: ReadReport, rules: ReadingRules) -> Text:
+def _without_line_ids(text: Text, report: ReadReport) -> Text:
     """Remove the number and the tab before each sentence, as in the Leipzig corpora."""
-    if not (rules.cleans_corpora and text.text[:1].isdigit()):
+    if not text.text[:1].isdigit():
         return text
     sentences, count = _LINE_ID.subn("", text.text)
     if count < max(NUMBERED_LINES_MIN, NUMBERED_SHARE_MIN * sentences.count("\n")):

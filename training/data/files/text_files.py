@@ -16,14 +16,12 @@ from gossamer.training.data.files.encodings import (
     READ_ERRORS,
     content_head,
     is_tar,
-    is_xz_or_bzip2,
     open_text,
     sniff_file,
 )
 from gossamer.training.data.files.folder_walk import walk
 from gossamer.training.data.files.separators import separated
 from gossamer.training.data.read_report import ReadReport, SkipReason, printable_name
-from gossamer.training.data.reading_rules import CURRENT_RULES, ReadingRules
 
 SECTION_CHARACTERS = 1 << 20
 """Longer files are read as several documents."""
@@ -95,13 +93,10 @@ class TextFile:
     encoding: str
 
     @classmethod
-    def detect(cls, file: DataFile, report: ReadReport, rules: ReadingRules) -> TextFile | None:
+    def detect(cls, file: DataFile, report: ReadReport) -> TextFile | None:
         """Detect the encoding of ``file``. If it is not text, add the reason to ``report`` and return None."""
         if file.size <= 0:
             report.skip(SkipReason.EMPTY if file.size == 0 else SkipReason.NO_TEXT, file.name)
-            return None
-        if not rules.recognizes_corpora and is_xz_or_bzip2(file.path):
-            report.skip(SkipReason.NO_TEXT, file.name)
             return None
         try:
             detected = sniff_file(file.path, file.size)
@@ -110,11 +105,9 @@ class TextFile:
         if isinstance(detected, SkipReason):
             report.skip(detected, file.name)
             return None
-        if detected.suspected and rules.skips_garbled_text:
+        if detected.suspected:
             report.skip(SkipReason.CODE_PAGE, f"{file.name}, probably {detected.suspected}")
             return None
-        if detected.suspected:
-            report.note(f"garbled, because it is probably {detected.suspected}", file.name)
         if detected.encoding == "cp1252":
             report.read_as_western(f'{file.name} with "{detected.sample}"' if detected.sample else file.name)
         if detected.damaged:
@@ -140,8 +133,7 @@ class TextFile:
 class FileSource(ABC):
     """Files as a re-readable source of documents. Each file's encoding is detected only once."""
 
-    def __init__(self, root: Path, files: list[DataFile], rules: ReadingRules = CURRENT_RULES) -> None:
-        self._rules = rules
+    def __init__(self, root: Path, files: list[DataFile]) -> None:
         self._root = root
         self.files = files
         self._opened: dict[Path, TextFile | None] = {}
@@ -165,7 +157,7 @@ class FileSource(ABC):
 
     def _detect(self, file: DataFile, report: ReadReport) -> TextFile | None:
         if file.path not in self._opened:
-            self._opened[file.path] = TextFile.detect(file, report, self._rules)
+            self._opened[file.path] = TextFile.detect(file, report)
         return self._opened[file.path]
 
 
@@ -185,7 +177,7 @@ class TextFiles(FileSource):
 
     def _texts(self, file: TextFile, report: ReadReport) -> Iterator[Text]:
         for section in file.documents():
-            yield from separated(section, report, self._rules)
+            yield from separated(section, report)
 
     def why_empty(self, report: ReadReport) -> DataError:
         return DataError(

@@ -8,7 +8,6 @@ from typing import Literal, NamedTuple
 
 from gossamer.training.data.files.remote import RemoteData
 from gossamer.training.data.parsing.columns import NO_COLUMNS, Columns
-from gossamer.training.data.reading_rules import FIRST_RULES, ReadingRules
 from gossamer.training.data.splits.held_out import A_TENTH, HeldKeys, HeldOutSize
 
 
@@ -20,22 +19,18 @@ class DataLocation:
     exclude: Path | None = None
     """The node's home, which is never read as data."""
     columns: Columns = NO_COLUMNS
-    rules: ReadingRules = FIRST_RULES
-    """``with_run_rules`` sets these, the held-out size and the context. The defaults are those of a bare spec."""
     plain_completions: bool = False
     """The member's setting of that name."""
     held_out: HeldOutSize = A_TENTH
+    """``with_run_rules`` sets this and the context."""
     context: int | None = None
-    """The tokens that records are fitted into. None in runs without a recipe, which cut them like plain text."""
+    """The tokens that records are fitted into. None for a byte-level model."""
     text_bytes_max: int | None = None
     """Limit on the text in files that a stranger may have compressed."""
     may_shard: bool = False
     """Whether large data is prepared as it is needed, and the cache recognizes data that has moved."""
     remote: RemoteData | None = None
     """The files that ``path`` lists, if they stay on a server."""
-    economizes_downloads: bool = True
-    has_unified_reader: bool = False
-    """These two are the recipe's rules of the same names."""
     notes: Path | None = None
     """The folder in which a run notes what it has read and held out, if its data may change."""
     held_keys: HeldKeys | None = None

@@ -2,15 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from contextlib import suppress
-from dataclasses import replace
 from functools import cache
 from itertools import accumulate
 from pathlib import Path
 from typing import Literal, NamedTuple, TypeAlias
 
-from gossamer.training.data.documents import DataError
 from gossamer.training.data.files.encodings import begins_like_text
 from gossamer.training.data.files.markup import markup_files
 from gossamer.training.data.files.text_files import DataFile, TextFiles
@@ -23,17 +19,15 @@ from gossamer.training.data.loading.corpus_files import (
 )
 from gossamer.training.data.parsing.chat_exports import WHATSAPP_NOTE, is_whatsapp_export
 from gossamer.training.data.parsing.columns import Columns
-from gossamer.training.data.parsing.structured_files import TEXT_FORMATS, StructuredFiles, file_format
+from gossamer.training.data.parsing.structured_files import StructuredFiles, file_format
 from gossamer.training.data.prepared.files import PreparedFiles, is_prepared
 from gossamer.training.data.prepared.lines import RECORDS, TEXTS
 from gossamer.training.data.read_report import SkipReason
-from gossamer.training.data.reading_rules import ReadingRules
 from gossamer.training.data.splits.copies import identical_files
 from gossamer.training.data.splits.named_splits import NamedSplits, find_splits, without_saved_metadata
 
 Reader: TypeAlias = StructuredFiles | TextFiles | PreparedFiles
 
-RAW_RECORDS = 'records learned as plain text, keys and all (to avoid that, set data.source = "jsonl")'
 LEARNED_ANYWAY = {
     SkipReason.HELD_OUT_COPY: "learned, although it is a copy of a validation or test file",
     SkipReason.INDEX_TABLE: "learned, although it is only an index table",
@@ -59,12 +53,12 @@ class ReadingPlan(NamedTuple):
 
 
 def plan_reading(
-    source: Literal["text", "jsonl"], root: Path, files: list[DataFile], columns: Columns, rules: ReadingRules
+    source: Literal["text", "jsonl"], root: Path, files: list[DataFile], columns: Columns
 ) -> ReadingPlan:
     """Plan how to read ``files``. Raises DataError if none of them is training data."""
 
     def records(files: list[DataFile]) -> StructuredFiles:
-        return StructuredFiles(root, files, columns, rules)
+        return StructuredFiles(root, files, columns)
 
     @cache
     def holds_records(file: DataFile) -> bool:
@@ -74,30 +68,25 @@ def plan_reading(
         if source == "jsonl":
             return [records(files)]
         files = [file for file in files if file not in skipped]
-        structured = [file for file in files if rules.finds_records_in_text and holds_records(file)]
+        structured = [file for file in files if holds_records(file)]
         if not structured:
-            return [TextFiles(root, files, rules)]
+            return [TextFiles(root, files)]
         return [
             records(structured),
-            TextFiles(root, [file for file in files if not holds_records(file)], rules),
+            TextFiles(root, [file for file in files if not holds_records(file)]),
         ]
 
     if files and is_prepared(files[0]):
         return _prepared_plan(root, files)
-    files = without_saved_metadata(files)
-    left_out: dict[DataFile, SkipReason] = {}
-    if rules.recognizes_corpora:
-        files = list(with_formats(files, records([])))
-        left_out = packed_copies(files) | (companions(files, holds_records) if source == "text" else {})
-    splits = find_splits([file for file in files if file not in left_out], holds_records, rules)
-    unwanted = _unwanted(splits, holds_records, rules)
-    if rules.cleans_corpora and len(unwanted) < len(splits.train):
+    files = list(with_formats(without_saved_metadata(files), records([])))
+    left_out = packed_copies(files) | (companions(files, holds_records) if source == "text" else {})
+    splits = find_splits([file for file in files if file not in left_out], holds_records)
+    unwanted = _unwanted(splits)
+    if len(unwanted) < len(splits.train):
         splits = splits._replace(train=[file for file in splits.train if file not in unwanted])
         left_out, unwanted = left_out | unwanted, {}
-    markup = [
-        file for file in markup_files(splits.train, rules) if source == "text" and not holds_records(file)
-    ]
-    skips_markup = rules.skips_markup and root.is_dir()  # A file that the user names is meant.
+    markup = [file for file in markup_files(splits.train) if source == "text" and not holds_records(file)]
+    skips_markup = root.is_dir()  # A file that the user names is meant.
     skipped = set(markup if skips_markup else ())
     misnamed = {}
     notes = [("held out", file.name) for file in splits.validation]
@@ -106,10 +95,7 @@ def plan_reading(
         notes += [("read as records", file.name) for file in splits.train if file.detected_format]
     else:
         found = [file for file in splits.train if holds_records(file)]
-        if rules.finds_records_in_text:
-            notes += [("read as records", file.name) for file in found]
-        else:
-            notes += [(RAW_RECORDS, file.name) for file in found if file_format(file) in TEXT_FORMATS]
+        notes += [("read as records", file.name) for file in found]
         texts = [
             file for file in splits.train if file.name.lower().endswith(".txt") and not holds_records(file)
         ]
@@ -119,9 +105,9 @@ def plan_reading(
                 notes.append(
                     (f"records learned as plain text (to avoid that, rename to {suffix})", file.name)
                 )
-            elif rules.skips_markup and is_whatsapp_export(file):
+            elif is_whatsapp_export(file):
                 notes.append((WHATSAPP_NOTE, file.name))
-        if columns and not (found and rules.finds_records_in_text):
+        if columns and not found:
             notes.append(("the column mapping is not used, because the data is read as plain text", ""))
     return ReadingPlan(
         splits,
@@ -149,34 +135,24 @@ def reads_records(reader: Reader) -> bool:
     )
 
 
-def _unwanted(
-    splits: NamedSplits, holds_records: Callable[[DataFile], bool], rules: ReadingRules
-) -> dict[DataFile, SkipReason]:
+def _unwanted(splits: NamedSplits) -> dict[DataFile, SkipReason]:
     """Return the files of the training split that should not be learned."""
-    held = splits.validation + splits.test
-    copies = identical_files(splits.train, held)
-    if held and not rules.cleans_corpora:
-        with suppress(DataError):
-            by_name = find_splits(splits.train + held, holds_records, replace(rules, cleans_corpora=True))
-            copies += sorted({*splits.train} - {*by_name.train})
+    copies = identical_files(splits.train, splits.validation + splits.test)
     return index_tables(splits.train) | dict.fromkeys(copies, SkipReason.HELD_OUT_COPY)
 
 
-def suitable_source(
-    root: Path, files: list[DataFile], columns: Columns, rules: ReadingRules
-) -> Literal["text", "jsonl"]:
+def suitable_source(root: Path, files: list[DataFile], columns: Columns) -> Literal["text", "jsonl"]:
     """Return the ``data.source`` that suits most bytes, ignoring media and markup."""
     if files and is_prepared(files[0]):
         return "text" if any(file.detected_format == TEXTS for file in files) else "jsonl"
-    reader = StructuredFiles(root, [], columns, rules)
-    if rules.recognizes_corpora:
-        files = list(with_formats(files, reader))
+    reader = StructuredFiles(root, [], columns)
+    files = list(with_formats(files, reader))
     if not (structured := [file for file in files if file_format(file)]):
         return "text"
-    markup = set(markup_files(files, rules))
+    markup = set(markup_files(files))
     others = [file for file in files if not file_format(file) and file not in markup]
     largest = max(structured, key=lambda file: file.size)
-    if rules.recognizes_corpora and any(map(is_prose, others)) and reader.holds_texts(largest):
+    if any(map(is_prose, others)) and reader.holds_texts(largest):
         return "text"  # Only that source reads both kinds of files.
     structured_bytes = sum(file.size for file in structured)
     sizes = (file.size for file in others if begins_like_text(file.path, file.size))

@@ -11,17 +11,16 @@ from gossamer.training.data.files.text_files import find_files
 from gossamer.training.data.loading.kinds import WANTED
 from gossamer.training.data.loading.location import DataLocation
 from gossamer.training.data.loading.reading_plan import Reader, ReadingPlan, plan_reading, reads_records
-from gossamer.training.data.parsing.structured_files import format_of
 from gossamer.training.data.prepared.files import prepared_files
 from gossamer.training.data.read_report import (
-    Correction,
     ReadProgress,
     ReadReport,
     SkipReason,
-    log,
 )
-from gossamer.training.data.reading_rules import FIRST_RULES
-from gossamer.training.data.splits.held_out import A_TENTH, Split, cut_around
+from gossamer.training.data.splits.held_out import Split, cut_around
+
+READER_VERSION = 5
+"""Part of the keys of token caches and of the digests of large data, on which the members of a run must agree."""
 
 
 class UserData:
@@ -53,14 +52,10 @@ class UserData:
 
     @property
     def options(self) -> tuple[object, ...]:
-        """What decides the documents, apart from the files. Empty if they are read as the first releases did."""
-        location, plan = self.location, self._plan
-        if location.context or location.held_out != A_TENTH:
-            held = location.held_keys or (("unseen",) if location.has_unified_reader else ())
-            return location.rules.version, location.columns.pairs, location.held_out, location.context, *held
-        if location.rules == FIRST_RULES and not (location.columns or plan.notes or plan.splits.test):
-            return ()
-        return location.rules.version, location.columns.pairs
+        """What decides the documents, apart from the files. It is part of the key of a token cache."""
+        location = self.location
+        held = location.held_keys or ("unseen",)
+        return READER_VERSION, location.columns.pairs, location.held_out, location.context, *held
 
     def documents(self, report: ReadReport) -> Iterator[Document]:
         """Yield the training documents, and then those of any validation files. Raises DataError."""
@@ -79,24 +74,12 @@ class UserData:
         split = Split.of(
             _with_progress(watch(self._limited(self._train(report)))),
             _with_progress(watch(self._limited(self._validation(report)))),
-            keep_repeats=self.has_records and self.location.rules.keeps_repeated_records,
+            keep_repeats=self.has_records,
             size=self.location.held_out,
             pinned=self.location.held_keys,
-            separates=self.location.has_unified_reader,
-            rules=self.location.rules,
         )
         split.report_unused(report)
         return split
-
-    def announce_corrections(self, report: ReadReport) -> None:
-        """Warn if a run without a recipe now learns something other than it did."""
-        changes = [change for change in report.corrections if self.location.rules.announces(change)]
-        if changes:
-            report.has_announced = True
-            log.warning(
-                "corrected result: earlier releases read this data wrongly, so the run now learns differently",
-                changes="; ".join(changes),
-            )
 
     def _limited(self, documents: Iterator[Document]) -> Iterator[Document]:
         bytes_max = self.location.text_bytes_max
@@ -116,8 +99,6 @@ class UserData:
             report.skip(reason, file.name)
         for file in plan.splits.test:
             report.skip(SkipReason.TEST_SPLIT, file.name)
-        if any(format_of(file.name) != ".arrow" for file in plan.splits.validation + plan.splits.test):
-            report.correct(Correction.SPLITS.value)
 
     def _train(self, report: ReadReport) -> Iterator[Document]:
         self.report_plan(report)
@@ -132,7 +113,7 @@ class UserData:
 
     @cached_property
     def _plan(self) -> ReadingPlan:
-        return plan_reading(self._source, self.root, self.files, self.location.columns, self.location.rules)
+        return plan_reading(self._source, self.root, self.files, self.location.columns)
 
 
 def _with_progress(documents: Iterator[Document]) -> Iterator[Document]:

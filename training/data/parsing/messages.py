@@ -22,7 +22,7 @@ from gossamer.training.data.parsing.record_values import (
     is_missing,
     json_text,
 )
-from gossamer.training.data.read_report import Correction, SkipReason, printable_name
+from gossamer.training.data.read_report import SkipReason, printable_name
 
 ROLE_KEYS = ("role", "from", "speaker")
 CONTENT_KEYS = ("content", "value", "text", "parts", "message")
@@ -151,10 +151,6 @@ def _add_message(messages: list[ChatMessage], fields: _Fields) -> None:
         raise UnusableExample("has no role")
     written = encodable(written.strip().lower())
     role = ROLES.get(written) or _unknown_role(written, fields.findings)
-    if role == "assistant" and flag_of(fields.item.get("loss_weight")) is False:
-        fields.findings.corrections.append(Correction.LOSS_WEIGHT)
-    if role != written or "role" not in fields.item or any(key in fields.item for key in CONTENT_KEYS[1:]):
-        fields.findings.corrections.append(Correction.ROLES)
     value = fields.take(*CONTENT_KEYS)
     content = (
         _Content("", calls=_calls(value, fields)) if written in CALL_ROLES else _content(value, role, fields)
@@ -209,10 +205,8 @@ def _content(value: object, role: str, fields: _Fields) -> _Content:
     if value is None or isinstance(value, str):
         return _Content(value and encodable(value))
     if role == "tool" and not _is_part_list(value):
-        fields.findings.corrections.append(Correction.TOOLS)
         return _Content(json_text(value))
     if role == "assistant" and _is_structured(value):
-        fields.findings.corrections.append(Correction.LAYOUTS)
         return _Content(json_text(value))
     if not isinstance(value, list):
         raise UnusableExample("has no text content")

@@ -8,7 +8,6 @@ from typing import NamedTuple, TypeAlias
 
 from gossamer.training.data.parsing.columns import IGNORE, Columns, normal_name
 from gossamer.training.data.parsing.record_values import is_media_name
-from gossamer.training.data.reading_rules import ReadingRules
 
 NAMES = {
     "messages": ("messages", "conversations", "conversation", "chat", "contents"),
@@ -50,8 +49,8 @@ class Format(NamedTuple):
     unused: tuple[str, ...]
     is_completion: bool
     """True if the pair is named prompt and completion, and so is not necessarily a chat."""
-    is_original: bool
-    """True if the keys are ones that every release reads."""
+    has_standard_keys: bool
+    """True if the keys are those of TRL, whose records list their tools as chat templates expect them."""
 
 
 class Layout(NamedTuple):
@@ -70,19 +69,17 @@ class Layout(NamedTuple):
 
 
 @functools.lru_cache(maxsize=256)
-def layout_of(keys: tuple[str, ...], columns: Columns, rules: ReadingRules) -> Layout:
+def layout_of(keys: tuple[str, ...], columns: Columns) -> Layout:
     names = {normal_name(key): key for key in keys} | {key: key for key in keys if key == normal_name(key)}
     found = [(field, column) for field, column in columns.pairs if normal_name(column) in names]
     taken = [(field, names.pop(normal_name(column))) for field, column in found]
     mapped = {field: key for field, key in taken if field != IGNORE}
     names |= mapped
-    if rules.joins_instructions and "systeminstruction" in names:
+    if "systeminstruction" in names:
         names.setdefault("system_instruction", names["systeminstruction"])
     formats = list(_formats(keys, names, mapped))
-    if rules.joins_instructions and "instruction" in names and "question" in names:
+    if "instruction" in names and "question" in names:
         formats = [_with_query(format, names["instruction"], names["question"]) for format in formats]
-    if rules.prefers_original_formats:
-        formats = [*_original_formats(keys, names), *formats]
     formats.sort(key=lambda format: -len(set(mapped.values()) & set(format.slots.values())))
     marks = _slots(names, mapped, ("rejected", "label"))
     return Layout(
@@ -103,18 +100,6 @@ def _with_query(format: Format, instruction: str, question: str) -> Format:
         required=format.required[-1:],
         unused=tuple(key for key in format.unused if key != question),
     )
-
-
-def _original_formats(keys: tuple[str, ...], names: Mapping[str, str]) -> Iterator[Format]:
-    """Yield the formats that the first reader prefers, so that its runs keep their tokens."""
-    for required in (
-        {"messages": "messages"},
-        {"question": "prompt", "answer": "completion"},
-        {"text": "text"},
-    ):
-        if all(names.get(key) == key for key in required.values()):
-            optional = {} if "text" in required else _slots(names, {}, _CHAT_SLOTS)
-            yield _format(keys, names, required, optional)
 
 
 def _formats(keys: tuple[str, ...], names: Mapping[str, str], mapped: Mapping[str, str]) -> Iterator[Format]:
@@ -153,5 +138,5 @@ def _format(keys: tuple[str, ...], names: Mapping[str, str], required: Slots, op
         required=needed[-1:] if "input" in slots else needed,
         unused=tuple(key for key in keys if key not in slots.values()),
         is_completion=needed == (names.get("prompt"), names.get("completion")),
-        is_original=needed in (("messages",), ("prompt", "completion"), ("text",)),
+        has_standard_keys=needed in (("messages",), ("prompt", "completion")),
     )

@@ -10,7 +10,7 @@ from gossamer.common.formatting import pluralize
 from gossamer.training.data.documents import DataError, Document
 from gossamer.training.data.parsing.record_values import UnusableExample
 from gossamer.training.data.parsing.records import BadAnswer, PreferenceData, Record, RecordReader
-from gossamer.training.data.read_report import Correction, ReadReport, SkipReason, printable_name
+from gossamer.training.data.read_report import ReadReport, SkipReason, printable_name
 
 BROKEN_SHARE = 10
 """A file is rejected if more than one in this many examples is malformed."""
@@ -35,7 +35,6 @@ class RecordTally:
 
     name: str
     report: ReadReport
-    is_original_file: bool = True
     used: int = 0
     broken: int = 0
     first_broken: str = ""
@@ -49,14 +48,13 @@ class RecordTally:
         try:
             if isinstance(example, UnusableExample):
                 raise example
-            document = records.document(example, is_original_file=self.is_original_file)
+            document = records.document(example)
         except UnusableExample as error:
             self.skip(where, error)
             return None
         except PreferenceData as error:
             if isinstance(error, BadAnswer) and self.has_unlabelled:  # The file is not KTO data as a whole.
                 self.report.skip(SkipReason.BAD_LABEL, f"{self.name} {where}")
-                self.report.correct(Correction.LABELS.value)
                 return None
             what = f"{printable_name(self.name)} {where}: {error.what}"
             raise type(error)(what, why=error.why, fix=error.fix) from error
@@ -68,8 +66,6 @@ class RecordTally:
         self.report.skip(error.reason, f"{self.name} {where}")
         self.first_skipped = self.first_skipped or f"{where}: {error}"
         self.fix = self.fix or error.fix
-        if error.reason is SkipReason.MISTYPED_ROLE:
-            self.report.correct(Correction.MISTYPED_ROLES.value)
         if error.reason is SkipReason.MALFORMED_EXAMPLE:
             self.broken += 1
             self.first_broken = self.first_broken or f"{where}: {error}"

@@ -14,7 +14,7 @@ from itertools import islice
 from gossamer.common.errors import Fix
 from gossamer.training.data.documents import DECODE_TOKENS
 from gossamer.training.data.parsing.columns import EXAMPLE, normal_name
-from gossamer.training.data.read_report import Correction, SkipReason, printable_name
+from gossamer.training.data.read_report import SkipReason, printable_name
 
 NAME_COLUMNS = [f"name your columns: --columns {EXAMPLE}", "or --columns text=COLUMN"]
 TEXT_ONLY = "pass records that consist of text only: Gossamer does not train on images, audio or video"
@@ -41,7 +41,6 @@ class Findings:
 
     ignored: dict[str, None] = field(default_factory=dict)
     """Field names, as an ordered set."""
-    corrections: list[Correction] = field(default_factory=list)
     notes: list[str] = field(default_factory=list)
     media: str | None = None
     """A field of a message that holds an image, audio or video."""

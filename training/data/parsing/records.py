@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import re
 from collections.abc import Mapping
 from typing import Any, TypeAlias
 
@@ -14,7 +13,6 @@ from gossamer.training.data.documents import (
     DataError,
     Document,
     Text,
-    document_bytes,
 )
 from gossamer.training.data.parsing.chat_exports import as_chat_export
 from gossamer.training.data.parsing.columns import IGNORE, Columns, normal_name
@@ -34,20 +32,16 @@ from gossamer.training.data.parsing.record_values import (
     json_text,
 )
 from gossamer.training.data.read_report import (
-    LATER_CORRECTIONS,
-    Correction,
     ReadReport,
     SkipReason,
     printable_name,
 )
-from gossamer.training.data.reading_rules import ReadingRules
 
 Record: TypeAlias = Mapping[str, Any]
 
 _INCOMPLETE_KEYS = ("messages", "prompt", "completion", "text")
 """A record with one of these keys and no usable format counts as empty rather than malformed."""
 
-_PLACEHOLDER = re.compile(rb"<(image|audio|video)>")
 NOTES_MAX = 8
 
 
@@ -70,19 +64,17 @@ class MissingColumn(DataError):
 class RecordReader:
     """Converts the records of one pass over the data, and counts what it ignores in ``report``."""
 
-    def __init__(self, columns: Columns, rules: ReadingRules, report: ReadReport) -> None:
+    def __init__(self, columns: Columns, report: ReadReport) -> None:
         self._columns = columns
-        self._rules = rules
         self._report = report
         self._columns_seen: set[str] = set()
         self._notes: set[str] = set()
         self._first_keys: tuple[str, ...] = ()
-        self._has_original = self._has_other = False
 
-    def document(self, record: Record, *, is_original_file: bool = True) -> Document:
-        """Raises UnusableExample or PreferenceData. ``is_original_file`` is false if releases skipped the file."""
+    def document(self, record: Record) -> Document:
+        """Raises UnusableExample or PreferenceData."""
         keys = tuple(record)
-        layout = layout_of(keys, self._columns, self._rules)
+        layout = layout_of(keys, self._columns)
         self._first_keys = self._first_keys or keys
         self._columns_seen |= layout.columns
         format = next((format for format in layout.formats if _applies(format, record)), None)
@@ -98,39 +90,28 @@ class RecordReader:
         for key in format.unused:
             findings.ignore(key, record[key])
         self._report_findings(findings)
-        if format.is_original and is_original_file:
-            self._has_original = True
-            for correction in (*findings.corrections, *_corrections(document)):
-                self._report.correct(correction.value)
-        else:
-            self._has_other = True
         return document
 
     def _refuse_media(self, document: Document, layout: Layout, record: Record, findings: Findings) -> None:
-        """A text stands by itself. Runs without a recipe lose only the records that clearly refer to their media."""
+        """A text stands by itself, but an answer may depend on the media."""
         column = next(
             (key for key in layout.media if not is_missing(record[key]) and decoded(record[key])), None
         )
         if isinstance(document, Text) or not (key := column or findings.media):
             return
-        if self._rules.skips_all_media or _PLACEHOLDER.search(document_bytes(document)):
-            self._report.correct(Correction.MEDIA.value)
-            name = printable_name(key)
-            advice = f" (if the answers do not depend on it: --columns {IGNORE}={name})" if column else ""
-            raise UnusableExample(f"the model cannot see its {name}{advice}", SkipReason.MEDIA)
+        name = printable_name(key)
+        advice = f" (if the answers do not depend on it: --columns {IGNORE}={name})" if column else ""
+        raise UnusableExample(f"the model cannot see its {name}{advice}", SkipReason.MEDIA)
 
     def _report_findings(self, findings: Findings) -> None:
         self._report.ignore(findings.ignored)
-        for correction in findings.corrections:
-            if correction in LATER_CORRECTIONS:
-                self._report.correct(correction.value)
         for note in findings.notes:
             if len(self._notes) < NOTES_MAX:
                 self._notes.add(note)
                 self._report.note(note)
 
     def has_label(self, record: Record) -> bool:
-        label = layout_of(tuple(record), self._columns, self._rules).label
+        label = layout_of(tuple(record), self._columns).label
         return label is not None and not is_missing(record[label])
 
     def include(self, other: RecordReader) -> None:
@@ -140,8 +121,6 @@ class RecordReader:
 
     def finish(self) -> None:
         """Call after the last record. Raises DataError if no record had a column that the user mapped."""
-        if self._has_original and self._has_other and not self._columns:
-            self._report.correct(Correction.FORMATS.value)
         for field, column in self._columns.pairs:
             if field != IGNORE and column not in self._columns_seen and self._first_keys:
                 raise MissingColumn(
@@ -200,7 +179,6 @@ def _document(format: Format, layout: Layout, record: Record, findings: Findings
     for slot in ("question", "answer"):
         if _is_structured(slot, values):
             values[slot] = json_text(values[slot])
-            findings.corrections.append(Correction.LAYOUTS)
             findings.notes.append(f"{slot}s that are objects or lists are written as JSON")
     if "text" in values:
         if not isinstance(text := values["text"], str):
@@ -240,7 +218,6 @@ def _pair(format: Format, values: Record, findings: Findings) -> list[ChatMessag
     question, answer = values.get("question", ""), values["answer"]
     if _holds_messages(question) and _holds_messages(answer):
         question, answer = decoded(question), decoded(answer)
-        findings.corrections.append(Correction.FORMATS)
     elif _holds_messages(answer) and "chosen" in normal_name(format.slots["answer"]):
         answer = decoded(answer)
     if isinstance(answer, dict) and not format.is_completion:
@@ -252,7 +229,7 @@ def _pair(format: Format, values: Record, findings: Findings) -> list[ChatMessag
         for slot in ("input", "query"):
             findings.ignore(format.slots.get(slot, ""), values.get(slot))
     else:
-        texts = [_text(question, format, findings), _optional_text("input", format, values, findings)]
+        texts = [_text(question, format), _optional_text("input", format, values, findings)]
         if (query := _optional_text("query", format, values, findings)) not in texts:
             texts.append(query)
         if not any(texts) and not format.is_completion:
@@ -261,7 +238,7 @@ def _pair(format: Format, values: Record, findings: Findings) -> list[ChatMessag
     if isinstance(answer, list):
         findings.ignore(format.slots.get("reasoning", ""), values.get("reasoning"))
         return _joined(messages, parse_messages(answer, format.slots["answer"], findings))
-    if not (text := _text(answer, format, findings)):
+    if not (text := _text(answer, format)):
         raise _empty(format.slots["answer"])
     reasoning = _optional_text("reasoning", format, values, findings)
     return [*messages, ChatMessage("assistant", text, reasoning=reasoning or None)]
@@ -297,13 +274,12 @@ def _is_text_pair(value: object) -> bool:
     return isinstance(value, list) and len(value) == 2 and all(isinstance(text, str) for text in value)
 
 
-def _text(value: object, format: Format, findings: Findings) -> str:
+def _text(value: object, format: Format) -> str:
     if isinstance(value, str):
         return encodable(value)
     if not isinstance(value, int | float):
         names = " and ".join(printable_name(format.slots[slot]) for slot in ("question", "answer"))
         raise UnusableExample(f"{names} must be text or lists of messages, not {describe_type(value)}")
-    findings.corrections.append(Correction.FORMATS)
     return json.dumps(value)
 
 
@@ -315,7 +291,6 @@ def _optional_text(slot: str, format: Format, values: Record, findings: Findings
         return json_text(value)
     if slot == "system" and isinstance(value, dict) and value.get("parts"):  # Gemini's format.
         messages = parse_messages([value | {"role": "system"}], format.slots[slot], findings)
-        findings.corrections.append(Correction.LAYOUTS)
         return "".join(message.content or "" for message in messages)
     findings.ignore(format.slots[slot], value)
     return ""
@@ -333,7 +308,6 @@ def _conversation(
     if system := _optional_text("system", format, values, findings):
         if messages[0].role != "system":
             messages = [ChatMessage("system", system), *messages]
-            findings.corrections.append(Correction.SYSTEM)
         elif messages[0].content != system:
             findings.ignore(format.slots["system"], system)
     variables = decoded(values.get("template_kwargs", {}))
@@ -353,7 +327,7 @@ def _tools(format: Format, values: Record, findings: Findings) -> str | None:
     if not all(isinstance(tool, dict) for tool in tools):
         findings.ignore(format.slots["tools"], value)
         return None
-    if not (format.is_original and format.slots["tools"] == "tools"):
+    if format.slots["tools"] != "tools" or not format.has_standard_keys:
         # ShareGPT and OpenAI's older format list bare functions, but chat templates expect them wrapped.
         tools = [
             tool if isinstance(tool, dict) and "function" in tool else {"type": "function", "function": tool}
@@ -367,25 +341,6 @@ def _is_plain_pair(conversation: Conversation, values: Record) -> bool:
     if has_lists or len(conversation.messages) != 2 or _holds_messages(values.get("question")):
         return False
     return not (conversation.tools or conversation.template_kwargs or conversation.messages[1].reasoning)
-
-
-def _corrections(document: Document) -> list[Correction]:
-    """Return the corrections for those parts of ``document`` that the first releases dropped."""
-    if not isinstance(document, Conversation):
-        return []
-    found = [Correction.TOOLS] if document.tools else []
-    if document.template_kwargs:
-        found.append(Correction.TEMPLATE_INPUTS)
-    for message in document.messages:
-        if message.tool_calls or message.tool_call_id:
-            found.append(Correction.TOOLS)
-        elif message.name:
-            found.append(Correction.TEMPLATE_INPUTS)
-        if message.reasoning:
-            found.append(Correction.REASONING)
-        if not message.train:
-            found.append(Correction.WEIGHTS)
-    return found
 
 
 def _refuse_pairs(layout: Layout, record: Record) -> None:

@@ -41,13 +41,11 @@ from gossamer.training.data.parsing.record_values import (
 )
 from gossamer.training.data.parsing.records import ComparedAnswers, PreferenceData, Record, RecordReader
 from gossamer.training.data.read_report import (
-    Correction,
     ReadProgress,
     ReadReport,
     SkipReason,
     printable_name,
 )
-from gossamer.training.data.reading_rules import CURRENT_RULES, ReadingRules
 
 EXAMPLE_CHARACTERS_MAX = 64 << 20
 TOKEN_BYTES_MAX = 16
@@ -77,14 +75,8 @@ _LayoutOf: TypeAlias = Callable[[Iterable[str]], Layout]
 
 
 class StructuredFiles(FileSource):
-    def __init__(
-        self,
-        root: Path,
-        files: list[DataFile],
-        columns: Columns = NO_COLUMNS,
-        rules: ReadingRules = CURRENT_RULES,
-    ) -> None:
-        super().__init__(root, files, rules)
+    def __init__(self, root: Path, files: list[DataFile], columns: Columns = NO_COLUMNS) -> None:
+        super().__init__(root, files)
         self._columns = columns
         self._left_out: DataError | None = None
         """The most helpful of the reasons for which files were left out."""
@@ -94,7 +86,7 @@ class StructuredFiles(FileSource):
 
         Raises DataError if a file is malformed, or if there are no examples and they are ``required``.
         """
-        records = RecordReader(self._columns, self._rules, report)
+        records = RecordReader(self._columns, report)
         files_before = report.files
         yield from self.convert(records, report)
         records.finish()
@@ -132,7 +124,7 @@ class StructuredFiles(FileSource):
 
     def holds_records(self, file: DataFile) -> bool:
         """Return whether ``file`` begins with records in a known format. Reads only its beginning."""
-        if self._rules.recognizes_corpora and self._begins_with_text_line(file):
+        if self._begins_with_text_line(file):
             return True
         try:
             return self._first_document(file) is not None
@@ -173,11 +165,9 @@ class StructuredFiles(FileSource):
             return None
         head = file._replace(size=min(file.size, PROBE_BYTES)) if kind in TEXT_FORMATS else file
         report = ReadReport()
-        records = RecordReader(self._columns, self._rules, report)
+        records = RecordReader(self._columns, report)
         try:
-            with closing(
-                StructuredFiles(self._root, [], self._columns, self._rules).entries(head, report)
-            ) as entries:
+            with closing(StructuredFiles(self._root, [], self._columns).entries(head, report)) as entries:
                 return next(_documents(head, islice(entries, PROBE_RECORDS), records, report))
         except PreferenceData:
             raise
@@ -193,11 +183,11 @@ class StructuredFiles(FileSource):
         if (text := self._detect(file, report)) is None:
             raise NoExamples
         if kind in (".csv", ".tsv"):
-            return _table(text, file.name, self._layout_of, self._rules, report)
-        return unwrapped(_json(text, report), self._layout_of, report)
+            return _table(text, file.name, self._layout_of, report)
+        return unwrapped(_json(text), self._layout_of, report)
 
     def _layout_of(self, names: Iterable[str]) -> Layout:
-        return layout_of(tuple(names), self._columns, self._rules)
+        return layout_of(tuple(names), self._columns)
 
     def _no_examples(self, detail: str, fix: Fix) -> DataError:
         if not fix and any(file_format(file) for file in self.files):
@@ -226,7 +216,7 @@ def file_format(file: DataFile) -> str | None:
 def _documents(
     file: DataFile, entries: Iterable[Entry], records: RecordReader, report: ReadReport
 ) -> Iterator[Document]:
-    tally = RecordTally(file.name, report, is_original_file=file_format(file) != ".arrow")
+    tally = RecordTally(file.name, report)
     for entry in entries:
         if document := tally.document(entry, records):
             report.documents += 1
@@ -247,7 +237,6 @@ def unwrapped(entries: _Entries, layout: _LayoutOf, report: ReadReport) -> _Entr
                 yield entry
                 continue
             report.ignore(name for name in outer if name != key)
-            report.correct(Correction.LAYOUTS.value)
             for number, item in enumerate([outer[key]] if _is_chat(outer[key]) else outer[key], start=1):
                 yield Entry(f"{entry.where}, item {number}", _as_example(item))
 
@@ -275,11 +264,11 @@ def is_json_lines(head: str) -> bool:
     return line.rstrip() != "{" and not (is_open and _OPEN_WRAPPER.search(line))
 
 
-def _json(file: TextFile, report: ReadReport) -> _Entries:
+def _json(file: TextFile) -> _Entries:
     with file.open() as stream:
         head = stream.read(BLOCK).lstrip()
         if not is_json_lines(head):
-            yield from _values(head, stream, file, report)
+            yield from _values(head, stream, file)
             return
     with file.open() as stream:
         for number, line in enumerate(iter(lambda: stream.readline(EXAMPLE_CHARACTERS_MAX), ""), start=1):
@@ -319,7 +308,7 @@ def _describe(error: Exception) -> str:
     return "nested too deeply"
 
 
-def _values(buffered: str, stream: TextIO, file: TextFile, report: ReadReport) -> _Entries:
+def _values(buffered: str, stream: TextIO, file: TextFile) -> _Entries:
     """Stream consecutive objects, and the elements of consecutive arrays. ``buffered`` has already been read."""
     decoder, offset, number = json.JSONDecoder(), 0, 1
     in_array = after_array = False
@@ -346,13 +335,11 @@ def _values(buffered: str, stream: TextIO, file: TextFile, report: ReadReport) -
             if len(buffered) >= EXAMPLE_CHARACTERS_MAX and is_cut_off(error):
                 raise _too_long(file, f"example {number}") from error
             raise _unparsable(file, f"example {number} is not JSON ({_describe(error)})") from error
-        if after_array:
-            report.correct(Correction.FORMATS.value)
         yield Entry(f"example {number}", _as_example(example))
         number += 1
 
 
-def _table(file: TextFile, name: str, layout: _LayoutOf, rules: ReadingRules, report: ReadReport) -> _Entries:
+def _table(file: TextFile, name: str, layout: _LayoutOf, report: ReadReport) -> _Entries:
     """Parse the CSV or TSV rows below the first row that has known column names."""
     with file.open() as stream:
         head = list(islice(stream, HEADER_ROWS_MAX))
@@ -364,8 +351,6 @@ def _table(file: TextFile, name: str, layout: _LayoutOf, rules: ReadingRules, re
         quoting: Literal[0, 3] = csv.QUOTE_NONE if unquoted else csv.QUOTE_MINIMAL
         # A header such as "question, answer" shows that the space belongs to the separator.
         padded = len(header) > 1 and all(cell.startswith(" ") for cell in header[1:])
-        if rules.prefers_original_formats and any(format.is_original for format in layout(names).formats):
-            padded = False
         reader = csv.reader(
             chain(head, stream), delimiter=delimiter, quoting=quoting, strict=True, skipinitialspace=padded
         )
@@ -388,7 +373,6 @@ def _table(file: TextFile, name: str, layout: _LayoutOf, rules: ReadingRules, re
                 report.note("not read, because it is above the header", f"{name} line {line}")
             elif cells == header and len(header) > 1:
                 report.note("not read, because it repeats the header", f"{name} line {line}")
-                report.correct(Correction.HEADERS.value)
             else:
                 yield Entry(f"line {line}", _row(names, cells))
 

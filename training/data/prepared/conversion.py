@@ -49,7 +49,7 @@ def convert(source: Source, location: DataLocation, report: ReadReport) -> Itera
     """Raises DataError if the files cannot be read, or are refused."""
     data = UserData(source, location, report)
     if is_sharded(source, replace(location, may_shard=True), is_tokenized=True):
-        records = RecordReader(location.columns, location.rules, report)
+        records = RecordReader(location.columns, report)
         for file in local_sources(data, report):
             try:
                 yield from _large_file(file, location, records, report)
@@ -91,11 +91,11 @@ def _large_file(
     if file.format == TEXT and file.is_read_in_place:
         return _batches(file.split, TEXTS, _text_pieces(file, location, report))
     if file.format == TEXT:
-        texts = TextFiles(file.local.path, [file.local], location.rules)
+        texts = TextFiles(file.local.path, [file.local])
         return _batches(file.split, TEXTS, texts.documents(report, required=False))
     if file.is_read_in_place and (decoder := _decoder_for(file, location)):
         return _text_records(file, decoder, location, records, report)
-    reader = StructuredFiles(file.local.path, [file.local], location.columns, location.rules)
+    reader = StructuredFiles(file.local.path, [file.local], location.columns)
     return _batches(file.split, RECORDS, reader.convert(records, report))
 
 
@@ -148,7 +148,7 @@ def _decoder_for(file: SourceFile, location: DataLocation) -> msgspec.json.Decod
         first = parse_line(stream.readline(PROBE_BYTES).decode("utf-8-sig", "replace"))
     if isinstance(first, UnusableExample):
         return None
-    formats = layout_of(tuple(first), location.columns, location.rules).formats
+    formats = layout_of(tuple(first), location.columns).formats
     key = formats[0].slots.get("text") if formats else None
     return _decoder(key, tuple(each for each in first if each != key)) if key else None
 

@@ -63,7 +63,7 @@ def is_sharded(source: str, location: DataLocation, *, is_tokenized: bool = Fals
     ):
         return False
     used = (file.size for split, file, _ in usable_files(data, ReadReport()) if split == "train")
-    return not location.has_unified_reader or any(size > limit for size in accumulate(used))
+    return any(size > limit for size in accumulate(used))
 
 
 def samples_folder(location: DataLocation) -> Path | None:
@@ -76,9 +76,7 @@ class Shards:
 
     def __init__(self, files: Sequence[SourceFile], location: DataLocation, store: ShardStore) -> None:
         self.files = files
-        self._layout = ShardLayout(
-            files, row_group_bytes(files, store), economizes_downloads=location.economizes_downloads
-        )
+        self._layout = ShardLayout(files, row_group_bytes(files, store))
         self.size = self._layout.size
         self.caveat, self.block_stripes = self._layout.caveat, self._layout.block_stripes
         self._progress = ReadProgress(DOWNLOADING)
@@ -213,7 +211,7 @@ class ShardedData:
         report.files = len(files)
         self.location = location
         self.store = ShardStore(folder, fallback=samples_folder(location))
-        if remote and location.economizes_downloads:
+        if remote:
             files = with_divided_json(files, self.store, READ_WHOLE_BYTES_MAX)
         self.train, self.validation = (
             Shards([file for file in files if file.split == split], location, self.store)

@@ -75,14 +75,9 @@ class Extent(NamedTuple):
 
 
 class ShardLayout:
-    """``row_group_bytes`` is the typical size of a row group in the Parquet files.
+    """``row_group_bytes`` is the typical size of a row group in the Parquet files."""
 
-    ``economizes_downloads`` is the recipe's rule of that name.
-    """
-
-    def __init__(
-        self, files: Sequence[SourceFile], row_group_bytes: int, *, economizes_downloads: bool
-    ) -> None:
+    def __init__(self, files: Sequence[SourceFile], row_group_bytes: int) -> None:
         self.size = sum(file.used[1] - file.used[0] for file in files)
         is_remote = any(file.local is None for file in files)
         window_bytes = min(WINDOW_BYTES, self.size // STRIPES_MAX) if is_remote else WINDOW_BYTES
@@ -96,8 +91,7 @@ class ShardLayout:
         )
         in_place, others = np.flatnonzero(sizes * is_in_place), np.flatnonzero(sizes * ~is_in_place)
         count = _window_count(len(others), int(sizes[others].sum()), is_remote)
-        economizes = economizes_downloads and is_remote
-        if economizes and self.size <= SMALL_DOWNLOAD_SHARDS * SHARD_BYTES:
+        if is_remote and self.size <= SMALL_DOWNLOAD_SHARDS * SHARD_BYTES:
             count = 1
         windows = (
             [np.flatnonzero(sizes)] if count == 1 else [in_place, *(others[at::count] for at in range(count))]
@@ -106,8 +100,8 @@ class ShardLayout:
         shards = (max(1, round(sizes[window].sum() / SHARD_BYTES)) for window in self._windows)
         self._first_shards = np.cumsum([0, *shards])
         self._opened = lru_cache(2)(self._open)
-        self._first_window = self._split_first_window() if economizes and self.size else None
-        self.block_stripes = _block_stripes(count) if economizes else 1
+        self._first_window = self._split_first_window() if is_remote and self.size else None
+        self.block_stripes = _block_stripes(count) if is_remote else 1
         self.caveat = ""
         """What users should know if the shards are not well mixed."""
         if count > 1 and (mixed := len(others) // count) < WELL_MIXED_EXTENTS:

@@ -34,7 +34,7 @@ class PieceReader:
         self._location = location
         self.report = ReadReport()
         self.tally = RecordTally(extent.file.name, self.report)
-        self.records = RecordReader(location.columns, location.rules, self.report)
+        self.records = RecordReader(location.columns, self.report)
         self.preference: PreferenceData | None = None
         """The refusal of the first record that is preference data."""
 
@@ -68,7 +68,7 @@ class PieceReader:
                 ends = (extent.number + 1, piece + 1) == (extent.parts, extent.pieces)
                 if "\r" in text:  # This search is far faster than that for a pair.
                     text = text.replace("\r\n", "\n").replace("\r", "\n")
-                yield from separated(Text(text, ends=ends), self.report, self._location.rules)
+                yield from separated(Text(text, ends=ends), self.report)
 
     def _records(self, pieces: Sequence[int]) -> Iterator[Document]:
         if self._file.format in COLUMNAR_FORMATS:
@@ -100,7 +100,7 @@ class PieceReader:
             yield Entry(where, text if isinstance(text, UnusableExample) else parse_line(text))
 
     def _layout_of(self, names: Iterable[str]) -> Layout:
-        return layout_of(tuple(names), self._location.columns, self._location.rules)
+        return layout_of(tuple(names), self._location.columns)
 
     def _rows(self, pieces: Sequence[int]) -> Iterator[Entry]:
         import pyarrow

@@ -31,11 +31,11 @@ class FileReview:
     def __init__(self, files: Sequence[SourceFile], location: DataLocation) -> None:
         assert location.path is not None
         self._root, self._location = location.path, location
-        self._reader = StructuredFiles(self._root, [], location.columns, location.rules)
+        self._reader = StructuredFiles(self._root, [], location.columns)
         self._largest = max((file.size for file in files), default=0)
         self._found = ReadReport()
         """What no shard counts, since the last report. Its ``files`` are those that were left out."""
-        self._columns = RecordReader(location.columns, location.rules, ReadReport())
+        self._columns = RecordReader(location.columns, ReadReport())
         self._unpacked: set[Extent] = set()
         self._unusable: set[Extent | SourceFile] = set()
         self._damaged: set[SourceFile] = set()
@@ -130,14 +130,14 @@ class FileReview:
             return False
         self._reread.add(file)
         self._reread_bytes += file.size
-        report, columns, rules = ReadReport(), self._location.columns, self._location.rules
+        report, columns = ReadReport(), self._location.columns
         reader: TextFiles | StructuredFiles
         if file.format == TEXT:
-            reader = TextFiles(self._root, [file.local], rules)
+            reader = TextFiles(self._root, [file.local])
             documents = reader.documents(report, required=False)
         else:
-            reader = StructuredFiles(self._root, [file.local], columns, rules)
-            documents = reader.convert(RecordReader(columns, rules, report), report)
+            reader = StructuredFiles(self._root, [file.local], columns)
+            documents = reader.convert(RecordReader(columns, report), report)
         try:
             deque(documents, maxlen=0)
         except DataError as error:
@@ -151,8 +151,8 @@ class FileReview:
         return True
 
     def _refuse(self, file: SourceFile, error: DataError) -> None:
-        """A minor file is only counted if the user cannot repair it, or if the run's recipe has accepted it."""
-        if self._is_major(file) or (file.local and self._location.has_unified_reader):
+        """A minor file is only counted if the user cannot repair it."""
+        if self._is_major(file) or file.local:
             self._refusal = self._refusal or error
 
     def _is_major(self, file: SourceFile) -> bool:

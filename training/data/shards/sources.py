@@ -17,7 +17,6 @@ from gossamer.training.data.files.encodings import (
     COMPRESSION_MAGIC,
     HEAD_BYTES,
     begins_like_text,
-    is_xz_or_bzip2,
 )
 from gossamer.training.data.files.fingerprints import BLOCK_BYTES, file_fingerprint, total_size
 from gossamer.training.data.files.remote import RemoteData
@@ -31,7 +30,6 @@ from gossamer.training.data.parsing.structured_files import (
 )
 from gossamer.training.data.prepared.lines import RECORDS, TEXTS
 from gossamer.training.data.read_report import ReadReport, SkipReason, printable_name
-from gossamer.training.data.reading_rules import ReadingRules
 
 TEXT = ".txt"
 
@@ -140,15 +138,10 @@ def usable_files(
                 report.skip(SkipReason.EMPTY, file.name)
             elif format_ is None:
                 report.skip(SkipReason.NO_EXAMPLES, file.name)
-            elif format_ == TEXT and not _may_be_text(file, data.location.rules):
+            elif format_ == TEXT and not begins_like_text(file.path, file.size):
                 report.skip(SkipReason.NO_TEXT, file.name)
             else:
                 yield split, file, format_
-
-
-def _may_be_text(file: DataFile, rules: ReadingRules) -> bool:
-    is_supported = rules.recognizes_corpora or not is_xz_or_bzip2(file.path)
-    return is_supported and begins_like_text(file.path, file.size)
 
 
 def _open_unchanged(file: DataFile, total: int, fingerprint: bytes) -> BinaryIO:

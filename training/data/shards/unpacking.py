@@ -128,7 +128,7 @@ def _convert(file: SourceFile, path: Path, location: DataLocation, target: Path)
         replace(path, target)
     elif file.format != TEXT:
         return _write_records(plain, location, report, target)
-    elif text := TextFile.detect(plain, report, location.rules):
+    elif text := TextFile.detect(plain, report):
         with text.open() as source, target.open("w", encoding="utf-8", newline="") as out:
             shutil.copyfileobj(source, out, BLOCK)
     else:
@@ -139,7 +139,7 @@ def _convert(file: SourceFile, path: Path, location: DataLocation, target: Path)
 def _write_records(
     file: DataFile, location: DataLocation, report: ReadReport, target: Path
 ) -> UnpackingNotes:
-    reader = StructuredFiles(file.path, [file], location.columns, location.rules)
+    reader = StructuredFiles(file.path, [file], location.columns)
     tally, progress, is_complete = RecordTally(file.name, report), ReadProgress("unpacking data"), False
     try:
         with target.open("wb") as out:

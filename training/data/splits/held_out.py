@@ -3,12 +3,13 @@
 A ``HeldOutSize`` says how much is held out. The documents with the lowest hashes are chosen, so members with
 overlapping data hold out nearly the same documents. Documents longer than about a twentieth of all text are
 first cut into passages at line breaks. The split depends only on the text, not on how it is stored. If the user
-supplies validation data, that is held out instead. Equal passages never fall on both sides. From recipe 4, neither do
-overlapping ones, where that is possible; the overlap that remains is measured.
+supplies validation data, that is held out instead. Equal passages never fall on both sides. Neither do overlapping
+ones, where that is possible; the overlap that remains is measured.
 """
 
 from __future__ import annotations
 
+import sys
 from array import array
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
@@ -22,7 +23,6 @@ from numpy.typing import NDArray
 from gossamer.training.data.documents import DataError, Document, Text, document_bytes
 from gossamer.training.data.files.text_files import line_end
 from gossamer.training.data.read_report import ReadReport, SkipReason
-from gossamer.training.data.reading_rules import CURRENT_RULES, ReadingRules
 from gossamer.training.data.splits.overlap import Overlap, TextCollector, TextIndex
 
 HELD_OUT_SHARE = 10
@@ -38,13 +38,8 @@ EVALUATED_PASSAGES_MIN, SHORT_PASSAGE_CHARACTERS = 8, 4 << 10
 
 class HeldOutSize(NamedTuple):
     share: float = 1 / HELD_OUT_SHARE
-    bytes_max: int | None = None
-    """The most that is evaluated. None in runs without a recipe, which hold out their whole share regardless."""
-
-    @property
-    def is_required(self) -> bool:
-        """Whether some training data must be held out if the validation files yield none."""
-        return self.share > 0 and self.bytes_max is None
+    bytes_max: int = sys.maxsize
+    """The most that is evaluated."""
 
 
 A_TENTH = HeldOutSize()
@@ -91,20 +86,17 @@ class Split:
         keep_repeats: bool = False,
         size: HeldOutSize = A_TENTH,
         pinned: HeldKeys | None = None,
-        separates: bool = False,
-        rules: ReadingRules = CURRENT_RULES,
     ) -> Split:
         """Compute the split in one pass over the documents. Raises DataError if nothing can be held out.
 
         With ``keep_repeats``, every copy of a training passage is trained on. A held-out one always counts once.
-        With ``separates``, overlapping passages stay on one side.
         """
         whole_max, documents = (pinned.whole_max, documents) if pinned else _whole_max(iter(documents))
-        if separates and size.bytes_max and not pinned:
+        if not pinned:
             whole_max = min(
                 whole_max, max(SHORT_PASSAGE_CHARACTERS, size.bytes_max // EVALUATED_PASSAGES_MIN)
             )
-        entries, collector = array("Q"), TextCollector(rules)
+        entries, collector = array("Q"), TextCollector()
         for source in (documents, validation):
             validation_start = len(entries) // 2
             for passage in passages_of(source, whole_max):
@@ -119,8 +111,7 @@ class Split:
         is_first[first] = True
         texts, is_repeated = collector.index(distinct, is_first), (copies > 1) & keep_repeats
         held = first >= validation_start
-        has_validation = held.any() if size.is_required else validation_start < len(keys)
-        takes_share = size.share > 0 and not has_validation
+        takes_share = size.share > 0 and validation_start == len(keys)
         if takes_share and len(first) < 2:
             raise DataError(
                 f"the text is too short: {sizes.sum():,} bytes in a single passage",
@@ -129,10 +120,8 @@ class Split:
             )
         if takes_share and pinned:
             held = np.isin(keys[first], np.array(pinned.keys, np.uint64))
-        elif takes_share and separates:
-            held = _held_out_unseen(sizes[first], size, is_repeated, texts)
         elif takes_share:
-            held = _held_out(sizes[first], size, is_repeated)
+            held = _held_out_unseen(sizes[first], size, is_repeated, texts)
         train = ~held[distinct] & (is_first | keep_repeats)
         train[validation_start:] = False
         return cls(
@@ -153,8 +142,6 @@ class Split:
         also_trained = int(np.isin(self.keys[start:], self.keys[:start]).sum())
         report.skip(SkipReason.ALSO_TRAINED, count=also_trained)
         report.skip(SkipReason.REPEAT, count=int(unused.sum()) - also_trained)
-        if start < len(self.keys) and self.held_out[:start].any():
-            report.note("the validation data only repeats training data, so some of that is held out instead")
         if self.overlap.remark:
             report.note(self.overlap.remark)
 
@@ -190,7 +177,7 @@ def _held_out_unseen(
     if sizes[is_repeated | overlaps].sum() * 2 <= total:
         return _held_out(sizes, size, is_repeated | overlaps)
     groups = texts.groups()
-    fits = np.bincount(groups, sizes)[groups] <= min(total / 5, size.bytes_max or total)
+    fits = np.bincount(groups, sizes)[groups] <= min(total / 5, size.bytes_max)
     _, groups, members = np.unique(
         np.where(fits, groups, np.arange(len(sizes))), return_inverse=True, return_counts=True
     )
@@ -212,10 +199,9 @@ def _held_out(
         fits &= ~is_repeated  # Repeating a few records is how users stress them, so those must be learned.
     before = np.cumsum(sizes * fits) - sizes * fits
     held: NDArray[np.bool_] = fits & (before * (1 / size.share) < total)
-    if size.bytes_max is not None:
-        held &= before < size.bytes_max
-        # Next to a few huge documents, a small share of the bytes would be most of the others.
-        held &= np.cumsum(held) <= 2 * size.share * len(sizes)
+    held &= before < size.bytes_max
+    # Next to a few huge documents, a small share of the bytes would be most of the others.
+    held &= np.cumsum(held) <= 2 * size.share * len(sizes)
     if not held.any():
         held[np.argmin(sizes)] = True
     return held

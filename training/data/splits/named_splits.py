@@ -11,7 +11,6 @@ from typing import Literal, NamedTuple, TypeAlias
 from gossamer.training.data.documents import DataError
 from gossamer.training.data.files.text_files import DataFile, uncompressed_name
 from gossamer.training.data.read_report import printable_name
-from gossamer.training.data.reading_rules import CURRENT_RULES, ReadingRules
 from gossamer.training.data.splits.copies import original_name
 
 SplitName: TypeAlias = Literal["train", "validation", "test"]
@@ -60,9 +59,7 @@ def label_of(name: str) -> Label | None:
     return None
 
 
-def find_splits(
-    files: list[DataFile], holds_records: Callable[[DataFile], bool], rules: ReadingRules = CURRENT_RULES
-) -> NamedSplits:
+def find_splits(files: list[DataFile], holds_records: Callable[[DataFile], bool]) -> NamedSplits:
     """Assign each file to a split. Raises DataError if there are only validation and test files.
 
     A name with other words, such as ``sft_test``, counts only next to a matching ``sft_train``, so that
@@ -70,9 +67,9 @@ def find_splits(
     source code never is.
     """
     labelled = [
-        (file, list(_labels(file, rules)))
+        (file, list(_labels(file)))
         for file in files
-        if holds_records(file) or _is_plain_text(file, rules)
+        if holds_records(file) or is_named_like_prose(original_name(file.name))
     ]
     trained = {label.others for _, labels in labelled for label in labels if label.split == "train"}
     chosen: dict[DataFile, SplitName] = {}
@@ -125,10 +122,8 @@ def _shards(state: DataFile) -> set[str]:
         return set()
 
 
-def _labels(file: DataFile, rules: ReadingRules) -> Iterator[Label]:
-    name = original_name(file.name) if rules.cleans_corpora else file.name
-    if rules.recognizes_corpora:
-        name = _HELD_OUT.sub("validation", uncompressed_name(name))
+def _labels(file: DataFile) -> Iterator[Label]:
+    name = _HELD_OUT.sub("validation", uncompressed_name(original_name(file.name)))
     return filter(None, map(label_of, PurePath(name).parts))
 
 
@@ -136,9 +131,3 @@ def is_named_like_prose(name: str) -> bool:
     """Corpora also have files without a suffix, or with a split or a shard number in its place."""
     suffix = PurePath(uncompressed_name(name).lower()).suffix
     return suffix in ("", *_TEXT_SUFFIXES) or suffix[1:] in WORDS or suffix[-2:].isdigit()
-
-
-def _is_plain_text(file: DataFile, rules: ReadingRules) -> bool:
-    if rules.recognizes_corpora:
-        return is_named_like_prose(original_name(file.name) if rules.cleans_corpora else file.name)
-    return file.name.lower().removesuffix(".gz").removesuffix(".zst").endswith(_TEXT_SUFFIXES)

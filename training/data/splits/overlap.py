@@ -13,7 +13,6 @@ from blake3 import blake3
 from numpy.typing import NDArray
 
 from gossamer.training.data.documents import Completion, Conversation, Document, Text, message_line
-from gossamer.training.data.reading_rules import ReadingRules
 
 ANSWER_CHARACTERS_MIN = 40
 """A shorter answer, counted with its role, is the same as another only if what precedes it is too."""
@@ -52,21 +51,21 @@ class Overlap(msgspec.Struct, frozen=True):
 NO_OVERLAP = Overlap()
 
 
-def trained_texts(document: Document, rules: ReadingRules) -> dict[int, int]:
+def trained_texts(document: Document) -> dict[int, int]:
     """Return the hash of each trained text in ``document``, with the size that it stands for."""
-    return {int.from_bytes(blake3(text).digest(8)): max(1, size) for text, size in _texts(document, rules)}
+    return {int.from_bytes(blake3(text).digest(8)): max(1, size) for text, size in _texts(document)}
 
 
-def overlaps(document: Document, hashes: Container[int], rules: ReadingRules) -> bool:
-    texts = trained_texts(document, rules)
+def overlaps(document: Document, hashes: Container[int]) -> bool:
+    texts = trained_texts(document)
     return sum(size for key, size in texts.items() if key in hashes) > SHARE_MIN * sum(texts.values())
 
 
-def _texts(document: Document, rules: ReadingRules) -> Iterator[tuple[bytes, int]]:
+def _texts(document: Document) -> Iterator[tuple[bytes, int]]:
     match document:
         case Text(text):
             excerpts = _EXCERPTS.findall(b"\n" + (data := text.encode()))
-            if rules.compares_unpunctuated_text and _is_unpunctuated(data):
+            if _is_unpunctuated(data):
                 excerpts += _anchored_excerpts(data)
             if len(data) >= THINNED_BYTES_MIN:
                 excerpts = [each for each in excerpts if not zlib.crc32(each) % THINNING]
@@ -102,13 +101,12 @@ def _with_context(turns: list[str], at: int) -> bytes:
 
 
 class TextCollector:
-    def __init__(self, rules: ReadingRules) -> None:
-        self._rules = rules
+    def __init__(self) -> None:
         self._entries = array("Q")
 
     def add(self, number: int, document: Document) -> None:
         if len(self._entries) < 3 * TEXTS_MAX:
-            for key, size in trained_texts(document, self._rules).items():
+            for key, size in trained_texts(document).items():
                 self._entries.extend((number, key, size))
 
     def index(self, distinct: NDArray[np.intp], is_first: Mask) -> TextIndex:

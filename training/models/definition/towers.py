@@ -12,7 +12,7 @@ from torch import nn
 TRAINED_BY_DEFAULT = frozenset({"fuyu", "gemma3", "gemma3n", "got_ocr2", "moss_transcribe_diarize"})
 """Model types whose towers are among the trained parameters unless the run spec sets ``model.towers``.
 
-Earlier releases trained these models whole, and all members of a run must lay out the same parameters.
+The planner freezes them. A spec without that key stands for the whole model, which fixes the layout of its weights.
 """
 
 TOWER_NAMES = ("audio_tower", "vision_model", "vision_tower", "visual")

@@ -17,7 +17,7 @@ UNTRAINED_DISTANCE = 0.1
 
 Tokens that pretraining never saw all get the same updates, and resizing initializes new ones to the mean. The end
 of turn measures 0.02 in SmolLM2-135M and 0.19 in its instruction-tuned version; ordinary tokens measure 0.6 to 1.2.
-The result is part of run ids, so another rule needs another recipe.
+The result is part of run ids, so all members of a run need the same rule.
 """
 
 BLOCK_VALUES = 1 << 21

@@ -21,9 +21,6 @@ class ByteEncoder:
         self._separator = b"\n" if has_records else b""
         self.digest = blake3(b"bytes" + self._separator).digest()
 
-    def has_doubled_tokens(self, tokens: object) -> bool:
-        return False
-
     def try_encode(self, documents: Sequence[Document]) -> list[TokenizedDocument]:
         return [self._encode(document) for document in documents]
 

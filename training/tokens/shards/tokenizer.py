@@ -13,6 +13,7 @@ from blake3 import blake3
 from gossamer.training.data.documents import Document, Encoder
 from gossamer.training.data.files.notes import encode_note, read_note
 from gossamer.training.data.held_out_pin import held_out_of
+from gossamer.training.data.loading.user_data import READER_VERSION
 from gossamer.training.data.parsing.record_tally import BROKEN_SHARE
 from gossamer.training.data.read_report import ReadReport, ReportCounts, SkipReason
 from gossamer.training.data.shards.documents import ShardedData
@@ -51,10 +52,15 @@ class ShardTokenizer:
         self.pin = held_out_of(data)
         held = self.pin.held_keys()
         self._held = frozenset(held.keys)
-        self._rules = data.location.rules
-        self._options = [FORMAT, encoder.digest, encoder.revision, encoder.vocabulary, data.location.context]
-        if self._rules.repeats_start_tokens:  # Earlier runs must keep their digests, which order their data.
-            self._options.append(self._rules.version)
+        context = data.location.context
+        self._options = [
+            FORMAT,
+            encoder.digest,
+            encoder.revision,
+            encoder.vocabulary,
+            context,
+            READER_VERSION,
+        ]
         self.digest = _hash(self._options, data.content, data.location.columns.pairs, held, self._part)
         data.train.begin_with(lambda documents: any(self._parts(documents, ReadReport())))
 
@@ -107,9 +113,7 @@ class ShardTokenizer:
             passages = list(passages_of([document], self.pin.whole_max))
             others = [each for each in passages if each.key not in self._held]
             trained = [
-                each
-                for each in others
-                if not (self.pin.unseen and overlaps(each.document, self.pin.unseen, self._rules))
+                each for each in others if not (self.pin.unseen and overlaps(each.document, self.pin.unseen))
             ]
             report.skip(SkipReason.OVERLAPPING, count=len(others) - len(trained))
             if len(trained) == len(passages):
@@ -120,7 +124,7 @@ class ShardTokenizer:
     def _encode(self, parts: Sequence[Part], *, is_strict: bool) -> _StoredShard:
         report, context, vocabulary = ReadReport(), self._data.location.context, self._encoder.vocabulary
         encoder = TolerantEncoder(
-            self._encoder, report, len(parts) // (BROKEN_SHARE if is_strict else 1), context, self._rules
+            self._encoder, report, len(parts) // (BROKEN_SHARE if is_strict else 1), context
         )
         left, documents = iter(parts), []
         with closing(self._encoder):
