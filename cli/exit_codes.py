@@ -18,7 +18,7 @@ class ExitCode(enum.IntEnum):
 
     OK = 0, "success"
     FAILED = 1, "the command failed; see the error message"
-    USAGE = 2, "invalid command line or invite"
+    USAGE = 2, "invalid command line or invite, or a closed run"
     CONFIG = 3, "invalid setting, run spec, scenario, key or data folder; nothing was started"
     NO_DAEMON = 4, "no node is running in this home"
     TAKEN = 5, "a node is already running in this home, or its port is in use"
@@ -39,6 +39,7 @@ class ExitCode(enum.IntEnum):
 _BY_ERROR = {
     "UsageError": ExitCode.USAGE,
     "InviteError": ExitCode.USAGE,
+    "ClosedRun": ExitCode.USAGE,
     "AdvertError": ExitCode.USAGE,
     "BadRequest": ExitCode.USAGE,
     "ConfigError": ExitCode.CONFIG,

@@ -94,6 +94,6 @@ def explain_unresponsive(home: Home) -> Iterator[None]:
             raise
         raise NoDaemon(
             f"the node in this home (process {holder}) is not responding",
-            why="it is starting or stopping, or runs an older version with a different socket path",
+            why="it is starting or stopping",
             fix=["try again in a minute", f"or stop it with a checkpoint: {shell.stop(holder)}"],
         ) from error

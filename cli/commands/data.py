@@ -71,7 +71,7 @@ def show(
 
     It marks the trained tokens, and reports what is split, skipped or ignored. No weights are downloaded.
     """
-    from gossamer.training.spec.run_spec import load_run_spec
+    from gossamer.node.runs.spec_files import read_in_home
     from gossamer.training.tokens.run_rules import may_shard
 
     if model is not None and run is not None:
@@ -96,7 +96,7 @@ def show(
         elif stored is not None:
             spec, pretrained = stored.spec, _model_of(common, stored.spec, None)
         elif run is not None:
-            spec = load_run_spec(run)
+            spec = read_in_home(home, run).spec
             pretrained = _model_of(common, spec, base or config.base_path)
         else:
             spec, pretrained = _last_run(common)

@@ -51,7 +51,7 @@ def evaluate(
 
 def _measure(common: CommandContext, request: Evaluate, name: str | None) -> dict[str, Any]:
     from gossamer.node.daemon.control.socket import NoDaemon
-    from gossamer.node.runs.past_runs import has_model, past_run
+    from gossamer.node.runs.past_runs import has_model, last_stored_run
 
     home = common.home
     try:
@@ -59,7 +59,7 @@ def _measure(common: CommandContext, request: Evaluate, name: str | None) -> dic
         refuse_custom_run(home, "cannot be evaluated by the node")
         return common.request("evaluate", request, timeout_s=WORK_TIMEOUT_S)
     except NoDaemon as error:
-        run = past_run(home, home.remembered_run()) if name is None else find_run(home, name)
+        run = last_stored_run(home) if name is None else find_run(home, name)
         if run is not None and run.spec.probes_weights:
             error.why = "in one-byte mode without adapters, only a running node has the weights"
         if run is None or not has_model(home, run) or run.spec.probes_weights or run.spec.is_custom:
@@ -72,12 +72,15 @@ def _measure(common: CommandContext, request: Evaluate, name: str | None) -> dic
 def _measure_stored(common: CommandContext, request: Evaluate, run: PastRun) -> dict[str, Any]:
     import trio
 
+    from gossamer.node.result.report import MAYBE_TRAINED
     from gossamer.node.runs.run_options import load_run_config
     from gossamer.node.trainer.stored_evaluation import evaluate_stored
     from gossamer.training.data.documents import DataError
 
     home = common.home
     common.show_log(brief=True)
+    if run.spec.is_closed:
+        common.hint(f"note  {MAYBE_TRAINED}")
     config = load_run_config(home, run.id, os.environ).config
     # A running node touches only its own run's folder.
     with home.lock() if home.lock_holder() is None else contextlib.nullcontext(), home.translate_errors():

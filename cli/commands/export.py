@@ -262,7 +262,7 @@ def written_so_far(out: Path) -> str:
 def _write(common: CommandContext, request: Export, chosen: PastRun | None) -> tuple[dict[str, Any], bool]:
     """Export the ``chosen`` run, by default the last. Return the summary, and whether a running node wrote it."""
     from gossamer.node.daemon.control.socket import NoDaemon
-    from gossamer.node.runs.past_runs import has_merges, past_run
+    from gossamer.node.runs.past_runs import has_merges, last_stored_run
 
     home = common.home
     if chosen is not None and chosen.id != home.remembered_run():
@@ -272,7 +272,7 @@ def _write(common: CommandContext, request: Export, chosen: PastRun | None) -> t
     try:
         return common.request("export", request, timeout_s=EXPORT_TIMEOUT_S), True
     except NoDaemon:
-        run = None if home.lock_holder() is not None else past_run(home, home.remembered_run())
+        run = None if home.lock_holder() is not None else last_stored_run(home)
         if run is None or run.spec.probes_weights:
             raise
         if not (run.own_step or run.spec.is_custom or has_merges(home, run)):

@@ -115,27 +115,20 @@ def config_check(
     result: dict[str, object] = {"config": settings}
     lines = [f"config  {escape(settings)}  ok"]
     if spec is not None:
-        from gossamer.training.spec.recipe_rules import LATEST
-        from gossamer.training.spec.run_spec import load_run_spec, run_id
+        from gossamer.node.runs.spec_files import read_in_home
+        from gossamer.training.spec.run_spec import run_id
 
-        loaded = load_run_spec(spec)
+        read = read_in_home(common.home, spec)
+        loaded = read.spec
         result |= {"spec": str(spec), "run_id": run_id(loaded).hex(), "parameters": loaded.model.parameters}
         lines.append(
             f"spec    {escape(str(spec))}  ok: {escape(loaded.name)}, {_describe_model(loaded.model)}"
         )
         if loaded.model.parameters:
             lines.append(f"run id  {run_id(loaded).hex()}")
-        result["recipe"] = loaded.recipe_number
-        if not loaded.rules.fills_defaults:
-            lines.append(
-                "note    this spec has the defaults and the behavior of Gossamer 0.1. For a new run, add"
-                f" recipe = {LATEST} as its first line.\n"
-                "        That changes the run id and the defaults of omitted keys."
-            )
-        elif not loaded.rules.is_latest:
-            lines.append(
-                f"note    this spec has an older recipe. For a new run, set recipe = {LATEST}. That changes its id."
-            )
+        result["recipe"] = loaded.recipe
+        if read.note:
+            lines.append(f"note    {escape(read.note)}")
     common.print(result, "\n".join(lines))
 
 

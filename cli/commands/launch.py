@@ -36,6 +36,7 @@ from gossamer.node.home.config import NodeConfig
 from gossamer.node.home.creation import prepare_home
 from gossamer.node.home.folder import SPEC_FILE, Home
 from gossamer.node.planning.request import RunRequest
+from gossamer.node.runs.past_runs import past_run
 from gossamer.node.starting.base_model import StoppedEarly
 from gossamer.node.starting.bootstrap import split_bootstrap
 from gossamer.node.starting.preparing import prepare_start
@@ -97,6 +98,7 @@ def run(
             )
         elif target is None:
             target = Resume(home.last_run())
+        target = _beyond_closed(common, target, request, startup)
         start = resolve_start(home, target, request)
         startup.begin(start, peer)
         start_notices.tell_resolved(common, start)
@@ -125,6 +127,9 @@ def join(
         startup.note("looking for the swarm")
         with common.activity("looking for the swarm"):
             swarm = find_swarm(common, named, lists, public_peers)
+        joining = _beyond_closed(common, Join(swarm.run, swarm.addresses), request, startup)
+        if isinstance(joining, Resume):
+            swarm = FoundSwarm(joining.run, swarm.addresses)
         if not yes and _needs_consent(common, request, config, swarm):
             startup.note("waiting for an answer in its terminal")
             confirm_joining(common, config, swarm)
@@ -141,6 +146,26 @@ def join(
         startup.begin(start, peer)
         start_notices.tell_joining(common, start, key, peer, is_new=is_new)
         serve(replace(start, waits_for_seat=wait, on_up=partial(welcome, common, prints_invite=False)))
+
+
+def _beyond_closed(
+    common: CommandContext, target: Target, request: StartRequest, startup: StartupReporter
+) -> Target:
+    """Return the successor of a closed run, and any other ``target`` as it is."""
+    if isinstance(target, FromSpec):
+        if target.note:
+            common.hint(f"note      {target.note}")
+        return target
+    past = past_run(common.home, target.run)
+    if past is None or not past.spec.is_closed:
+        return target
+    from gossamer.node.starting.closed_runs import succession_of
+
+    startup.note("continuing a closed run")
+    with common.activity("continuing a closed run"):
+        succession = succession_of(common.home, past, request)
+    start_notices.tell_succession(common, past, succession.successor, is_new=succession.is_new)
+    return _beyond_closed(common, Resume(succession.successor), request, startup)
 
 
 def serve(start: NodeStart, trainer: TrainerProcess | None = None) -> None:

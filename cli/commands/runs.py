@@ -43,12 +43,14 @@ class RunSummary(msgspec.Struct, frozen=True, kw_only=True):
     """True for the run that commands use by default."""
     is_private: bool
     is_finished: bool
+    is_closed: bool
+    """True for a run of an earlier version, which trains on only in a successor."""
 
 
 @command(runs_app, is_default=True)
 def runs(common: CommandContext) -> None:
     """List the runs in this home, with their progress, held-out loss and size on disk."""
-    from gossamer.node.runs.past_runs import past_runs
+    from gossamer.node.runs.past_runs import past_runs, unreadable_runs
 
     summaries = [_summary(common.home, _open(common.home, run)) for run in past_runs(common.home)]
     summaries.sort(key=lambda each: (not each.is_last, each.name))
@@ -58,14 +60,19 @@ def runs(common: CommandContext) -> None:
     for each in summaries:
         table.add_row(
             "*" if each.is_last else "",
-            each.name + (" (private)" if each.is_private else ""),
+            each.name + (" (closed)" if each.is_closed else " (private)" if each.is_private else ""),
             each.run_id[:16],
             Text(each.model),
             _progress(each),
             "" if each.loss is None else f"{each.loss:.4f}",
             format_bytes(each.bytes),
         )
-    common.print({"runs": summaries}, table if summaries else "this home has no runs")
+    errors = unreadable_runs(common.home)
+    unreadable = [{"folder": str(error.folder), "problem": error.why} for error in errors]
+    none = "this home has no runs that can be read" if errors else "this home has no runs"
+    common.print({"runs": summaries, "unreadable": unreadable}, table if summaries else none)
+    for error in errors:
+        common.warn(f"warning   {error.what}: {error.why}\nfix       {error.fixes[0]}")
     if len(summaries) > 1:
         common.hint(
             "* is the default. To use another, pass --run NAME to run, status, export, chat and so on"
@@ -90,6 +97,7 @@ def remove(
     from gossamer.node.planning.saved_specs import spec_files_of
     from gossamer.node.runs.continuations import forget_continuation, waiting_continuations
     from gossamer.node.runs.subspace_files import forget_subspace
+    from gossamer.node.runs.successors import successor_of
 
     home = common.home
     past = find_run(home, run)
@@ -101,7 +109,10 @@ def remove(
             fix="stop it: gossamer stop",
         )
     if not force and (waiting := waiting_continuations(home, past.id)):
-        raise _still_needed(summary, waiting[0])
+        raise _still_needed(summary, waiting[0].name, shell.quote(str(waiting[0])))
+    successor = successor_of(home, past) if past.spec.is_closed else None
+    if not force and successor and not successor.own_step:
+        raise _still_needed(summary, "its successor", successor.id.hex()[:16])
     if not yes:
         _confirm(summary)
     folder = home.run_folder(past.id)
@@ -122,11 +133,9 @@ def remove(
 def describe_stored_run(common: CommandContext, name: str | None) -> None:
     """Say on standard error what the home holds, for a command that has found no node."""
 
-    from gossamer.node.runs.past_runs import past_run
+    from gossamer.node.runs.past_runs import last_stored_run
 
-    past = (
-        past_run(common.home, common.home.remembered_run()) if name is None else find_run(common.home, name)
-    )
+    past = last_stored_run(common.home) if name is None else find_run(common.home, name)
     if not common.json and past is not None:
         stored = _open(common.home, past)
         run, result = _summary(common.home, stored), stored.result
@@ -140,12 +149,12 @@ def describe_stored_run(common: CommandContext, name: str | None) -> None:
             common.hint(f"{label:<{7 if result else 5}} {one_line(text)}")
 
 
-def _still_needed(run: RunSummary, spec_file: Path) -> GossamerError:
+def _still_needed(run: RunSummary, by: str, argument: str) -> GossamerError:
     return GossamerError(
-        f"{run.name} was not removed, because {spec_file.name} continues from it",
+        f"{run.name} was not removed, because {by} continues from it",
         why="until the continued run has trained, it needs this run's weights and its place in the data",
         fix=[
-            f"start that run first: gossamer run --run {shell.quote(str(spec_file))}",
+            f"start that run first: gossamer run --run {argument}",
             f"or give it up: gossamer runs remove {run.run_id[:16]} --force",
         ],
     )
@@ -191,6 +200,7 @@ def _summary(home: Home, run: StoredRun) -> RunSummary:
         bytes=_size_of(folder),
         is_last=run.id == home.remembered_run(),
         is_finished=run.is_finished,
+        is_closed=spec.is_closed,
         is_private=home.swarm_key_file(run.id).exists(),
     )
 

@@ -39,6 +39,17 @@ def detail(common: CommandContext, text: str) -> None:
         common.hint(text)
 
 
+def tell_succession(common: CommandContext, closed: PastRun, successor: bytes, *, is_new: bool) -> None:
+    old, new = closed.id.hex()[:16], successor.hex()[:16]
+    if is_new:
+        common.warn(
+            f"new run   {closed.spec.name} has the rules of an earlier version, so it trains on as the run {new}\n"
+            f"          the closed run is kept: gossamer export --run {old}"
+        )
+    else:
+        detail(common, f"run       {new}, which continues the closed run {old}")
+
+
 def tell_resolved(common: CommandContext, start: NodeStart) -> None:
     """Say what is known before the model is loaded, so that the user can stop early."""
     if start.config.public and start.started_by != "program":

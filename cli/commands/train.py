@@ -155,6 +155,7 @@ def continue_last(
 
     from gossamer.cli.views import plan as view
     from gossamer.node.curve.choice import choice_text
+    from gossamer.node.home.folder import CONTINUED_FOLDER
     from gossamer.node.model.continuation import continue_run
     from gossamer.node.planning.continued_run import (
         check_continuable,
@@ -163,15 +164,18 @@ def continue_last(
         remembered_data,
     )
     from gossamer.node.planning.founder import as_continued
+    from gossamer.node.planning.successor import store_successor
     from gossamer.node.runs.continuations import note_continuation
     from gossamer.node.runs.lineage import training_through
-    from gossamer.node.runs.past_runs import past_run
+    from gossamer.node.runs.past_runs import last_stored_run
     from gossamer.node.runs.run_options import member_options
     from gossamer.node.runs.stored_run import StoredRun
 
     check_not_exists(file)
     home, data = common.home, single_data(paths)
-    past = past_run(home, home.last_run()) if run is None else find_run(home, run)
+    if run is None:
+        home.last_run()
+    past = last_stored_run(home) if run is None else find_run(home, run)
     if past is not None and data is None and not share_data:
         data, earlier_columns = remembered_data(home, past)
         flags = replace(flags, columns=flags.columns or earlier_columns)
@@ -208,12 +212,16 @@ def continue_last(
             plan = plan_remaining_run(home, past, done, trained, request, config, common.doing)
         else:
             plan = plan_continued_run(home, past, trained, request, config, common.doing)
+    is_successor = remaining and past.spec.is_closed
     with home.lock(), home.translate_errors():
-        spec = trio.run(partial(continue_run, home, past, plan.spec, learning_rate=learning_rate, which=kind))
-    spec = as_continued(home, spec)
-    write_run(file, spec)
-    with home.translate_errors():
-        note_continuation(home, past.id, spec, file)
+        if is_successor:
+            start = partial(store_successor, home, past, plan.spec)
+        else:
+            start = partial(continue_run, home, past, plan.spec, home.run_folder(past.id) / CONTINUED_FOLDER)
+        spec = as_continued(home, trio.run(partial(start, learning_rate=learning_rate, which=kind)))
+        write_run(file, spec)
+        if not is_successor:
+            note_continuation(home, past.id, spec, file)
 
     progress = past.progress_text if done == past.step else f"{done:,} of {past.spec.train.steps:,} steps"
     before = f"{past.spec.name} ({past.id.hex()[:16]}), {progress}"

@@ -37,7 +37,7 @@ from gossamer.training.data.parsing.columns import NO_COLUMNS, Columns
 from gossamer.training.inner.workload import workload_of
 from gossamer.training.publish.receipt import Receipt
 from gossamer.training.spec.models import HuggingFaceSpec
-from gossamer.training.spec.run_spec import RunSpec, SpecError, load_run_spec, run_id, spec_as_toml
+from gossamer.training.spec.run_spec import RunSpec, run_id, spec_as_toml
 from gossamer.training.spec.sections import ScheduleSpec
 
 
@@ -228,19 +228,6 @@ def lock_folder(folder: Path) -> Iterator[None]:
                 ],
             ) from error
         yield
-
-
-def with_legacy_defaults(folder: Path, spec: RunSpec) -> RunSpec:
-    """Return the built-in ``spec``, or the one in ``folder`` if an earlier release wrote it for the same options."""
-    try:
-        stored = load_run_spec(folder / "run.toml")
-    except SpecError:
-        return spec
-
-    def chosen(run: RunSpec) -> tuple[object, ...]:
-        return run.name, run.seed, run.train.steps, run.model, type(run.data), run.start
-
-    return stored if chosen(stored) == chosen(spec) else spec
 
 
 def claim_folder(plan: LaunchPlan) -> None:

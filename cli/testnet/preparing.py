@@ -22,18 +22,19 @@ from gossamer.cli.testnet.folder import (
     is_claimed,
     lock_folder,
     supervisor_home,
-    with_legacy_defaults,
 )
 from gossamer.cli.testnet.options import UpOptions
 from gossamer.common.errors import GossamerError
 from gossamer.common.system import shell
 from gossamer.node.home.config import NodeConfig
+from gossamer.node.home.folder import Home
 from gossamer.node.planning import saved_specs
 from gossamer.node.planning.data_files import locate_data, resolve_data_path
 from gossamer.node.planning.founder import as_requested, founder_of
 from gossamer.node.planning.length import Length, find_local_model, plan_length
 from gossamer.node.planning.new_run import plan_run
 from gossamer.node.planning.request import LengthRequest, RunRequest
+from gossamer.node.runs.spec_files import read_in_home
 from gossamer.node.starting.base_model import base_of, inspecting_trainer, needs_base_model, pin_base_model
 from gossamer.training.spec.run_spec import RunSpec, check_startable, load_run_spec, run_id
 from gossamer.training.spec.schedules import check_fan_out
@@ -92,7 +93,9 @@ def _prepare_run(
 ) -> tuple[RunSpec, NodeConfig]:
     """Return the pinned spec, and ``config`` with the paths of the base model and the data."""
     if options.run is not None:
-        spec = _spec_from_file(options.run, request.length.steps, options.base)
+        spec = _spec_from_file(
+            common, supervisor_home(options.folder), options.run, request.length.steps, options.base
+        )
     elif request.model is None:
         spec = _builtin_spec(common, options, request, config)
     else:
@@ -109,8 +112,6 @@ def _prepare_run(
         spec = _with_epochs(
             common, spec, LengthRequest(epochs=request.length.epochs, members=options.nodes), config
         )
-    elif request.model is None and not options.fresh:
-        spec = with_legacy_defaults(options.folder, spec)
     return spec, config
 
 
@@ -136,8 +137,13 @@ def _builtin_spec(
     return as_requested(supervisor_home(options.folder), request, plan.spec)
 
 
-def _spec_from_file(file: Path, steps: int | None, base: Path | None) -> RunSpec:
-    spec = load_run_spec(file)
+def _spec_from_file(
+    common: CommandContext, home: Home, file: Path, steps: int | None, base: Path | None
+) -> RunSpec:
+    read = read_in_home(home, file)
+    spec = read.spec
+    if read.note:
+        common.hint(f"note      {read.note}")
     if spec.start and (base is None or spec.one_byte):
         raise GossamerError(
             f"the run {spec.name} continues from weights that a testnet does not have",

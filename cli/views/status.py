@@ -96,9 +96,7 @@ def status_lines(status: NodeStatus) -> list[tuple[str, str]]:
         lines.append(
             ("config", f"awaiting a restart: {changed}    to apply: gossamer stop, then gossamer run")
         )
-    # Nodes of earlier versions report only one problem.
-    problems = status.problems or [status.problem]
-    lines += [("warn", f"[yellow]{escape(one_line(problem))}[/]") for problem in problems if problem]
+    lines += [("warn", f"[yellow]{escape(one_line(problem))}[/]") for problem in status.problems]
     return lines
 
 

@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 
 DAY_S = 86400
 DETAIL_CHARS_MAX = 400
-UNKNOWN = "not reported: only a rendezvous or an earlier release has answered"
+UNKNOWN = "not reported: only a rendezvous has answered"
 _FITS = {True: "yes", False: "no", None: "unknown"}
 
 

@@ -16,7 +16,7 @@ from torch import Tensor
 
 from gossamer.loop.discovery import FoundTensor, ModelError
 from gossamer.loop.ranks import whole
-from gossamer.training.spec.models import FROZEN_GROUPS_MAX
+from gossamer.training.spec.models import FROZEN_GROUPS_MAX, UNCHECKED_GROUP
 
 BLOCK, ROW, PROJECTIONS = 1 << 22, 1 << 11, 4
 TOLERANCE = 0.006
@@ -43,7 +43,7 @@ class FrozenFingerprints:
         if len(theirs) != len(self._own):
             raise _differ(run, "there is a different number of them")
         for group, (own, size), other in zip(self._groups, self._own, theirs, strict=True):
-            is_same = own == other or _distance(own, other) <= TOLERANCE * size
+            is_same = other in (own, UNCHECKED_GROUP) or _distance(own, other) <= TOLERANCE * size
             if not is_same and not any(each.name in excused for each in group):
                 rest = f" or the {len(group) - 1} after it" if len(group) > 1 else ""
                 raise _differ(run, f"the first difference is in {group[0].name}{rest}")

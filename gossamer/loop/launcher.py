@@ -10,10 +10,11 @@ import time
 from collections.abc import Callable, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
-from typing import Any
+from typing import Any, TypeVar
 
 import msgspec
 import psutil
+import trio
 
 from gossamer.common.errors import GossamerError, InviteError
 from gossamer.common.processes import final_error, module_command, module_environment
@@ -23,14 +24,18 @@ from gossamer.loop.errors import log
 from gossamer.node.daemon.control.socket import ControlError, NoDaemon, Stop, call
 from gossamer.node.home.config_file import ENVIRONMENT_PREFIX, load_config
 from gossamer.node.home.folder import SPEC_FILE, AlreadyRunning, Home
+from gossamer.node.model.loop_successor import succeed_loop
 from gossamer.node.params import Params
-from gossamer.node.runs.past_runs import past_run, past_runs
+from gossamer.node.runs.past_runs import PastRun, past_run, past_runs
+from gossamer.node.runs.successors import successor_of
 from gossamer.node.status import NodeStatus
 from gossamer.node.trainer.protocol import News
 from gossamer.p2p.identity.invite import Invite
 from gossamer.p2p.identity.swarm_key import SwarmKey
 from gossamer.training.spec.defaults import for_strangers
 from gossamer.training.spec.run_spec import NAME_PATTERN, RunSpec, canonical_bytes, parse_run_spec, run_id
+
+T = TypeVar("T")
 
 FOR_PROGRAM = "--for-program"
 START_S = 600.0
@@ -59,6 +64,7 @@ class NodeLauncher:
         self._home_option = [] if home is None else ["--home", str(self.home.data_folder)]
         self._where = where.strip()
         self._private = private
+        self._has_moved = False
         self._environment = module_environment() | {
             ENVIRONMENT_PREFIX + key.upper(): _as_text(value)
             for key, value in settings.items()
@@ -97,7 +103,23 @@ class NodeLauncher:
                 why="a name has up to 48 lowercase letters, digits, dots, dashes and underscores",
                 fix=['use a name such as "my-run"', "or the line that a member gets from: gossamer invite"],
             )
-        return self.stored_spec() or parse_run_spec(self.ask_when_up("spec")["toml"])
+        past = past_run(self.home, self.run)
+        if past is not None and past.spec.is_closed and past.spec.is_custom:
+            return self._follow(past)
+        return past.spec if past else parse_run_spec(self.ask_when_up("spec")["toml"])
+
+    def _follow(self, closed: PastRun) -> RunSpec:
+        if successor := successor_of(self.home, closed):
+            spec = successor.spec
+        else:
+            spec = _in_thread(trio.run, succeed_loop, self.home, closed)
+            log.warning(
+                "the run %s has the rules of an earlier version, so it goes on as a new run with its weights and its"
+                " step. Its members must all update, and newcomers need a new invite",
+                spec.name,
+            )
+        self.run, self._has_moved = run_id(spec), True
+        return spec
 
     def create_run(self, new_spec: Callable[[str], RunSpec]) -> RunSpec:
         spec = new_spec(self._where)
@@ -126,10 +148,8 @@ class NodeLauncher:
         return past.spec if (past := past_run(self.home, self.run)) else None
 
     def ask(self, method: str, params: Params | None = None) -> dict[str, Any]:
-        # Another thread keeps the event loop away from the program's signal handlers, and from its own event loop.
-        with ThreadPoolExecutor(1) as pool:
-            answer: dict[str, Any] = pool.submit(call, self.home.control_socket, method, params).result()
-            return answer
+        answer: dict[str, Any] = _in_thread(call, self.home.control_socket, method, params)
+        return answer
 
     def ask_news(self) -> News:
         return News.of(msgspec.convert(self.ask("status"), NodeStatus))
@@ -181,7 +201,7 @@ class NodeLauncher:
     def _start(self) -> None:
         self.home.create()
         arguments = ["run", "--run", self.run.hex(), *(["--private"] if self._private else [])]
-        if not self.is_named and not (self._has_expired() and self.stored_spec()):
+        if not (self.is_named or self._has_moved or (self._has_expired() and self.stored_spec())):
             arguments = ["join", "-"]  # An invite may be secret, and every user can see a command line.
         if self._process is None:
             log.info("starting a node; its log is %s", self.log_file)
@@ -219,6 +239,12 @@ class NodeLauncher:
         if self._process is not None:
             with contextlib.suppress(subprocess.TimeoutExpired):
                 self._process.wait(max(0.0, deadline_s - time.perf_counter()))
+
+
+def _in_thread(work: Callable[..., T], *arguments: object) -> T:
+    """Keep an event loop away from the program's signal handlers, and from its own event loop."""
+    with ThreadPoolExecutor(1) as pool:
+        return pool.submit(work, *arguments).result()
 
 
 def _as_text(value: object) -> str:

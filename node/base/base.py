@@ -55,7 +55,7 @@ from gossamer.training.models.pretrained import (
 )
 from gossamer.training.models.tuning.adapter_start import AdapterStart
 from gossamer.training.spec.models import GptSpec, HuggingFaceSpec, MlpSpec
-from gossamer.training.spec.run_spec import RunSpec, check_one_byte_size, parse_run_spec, run_id, spec_as_toml
+from gossamer.training.spec.run_spec import RunSpec, check_one_byte_size, parse_run_spec, spec_as_toml
 from gossamer.training.spec.sections import OneByteSpec
 from gossamer.training.tokens.special_tokens import check_embedded, with_untrained_tokens
 
@@ -105,15 +105,12 @@ async def spec_based_on(
     spec: RunSpec,
     path: Path | None,
     *,
-    has_run: Callable[[bytes], bool] = lambda run: False,
     before_download: Callable[[str], None] = lambda config: None,
 ) -> RunSpec:
     """Return ``spec`` with the model at ``path`` as its base: a safetensors file or a Hugging Face model directory.
 
-    Without a path, the model named in the spec is downloaded from the Hugging Face hub. One model can yield
-    several specs, in the current and in older formats. An older one is chosen if ``has_run`` says that its run
-    already exists. ``before_download`` receives the config of a model from the hub, and may refuse it. Raises
-    GossamerError if the model cannot be the run's base.
+    Without a path, the model named in the spec is downloaded from the Hugging Face hub. ``before_download`` receives
+    its config, and may refuse it. Raises GossamerError if the model cannot be the run's base.
     """
     if isinstance(spec.model, HuggingFaceSpec):
         model, folder = spec.model, path
@@ -130,7 +127,7 @@ async def spec_based_on(
             )
         if folder is None:
             model, folder = await model_from_hub(spec, spec.model, before_download)
-        return await _based_on_model(spec, model, folder, has_run)
+        return await _based_on_model(spec, model, folder)
     if path is None:
         return spec
     if isinstance(spec.one_byte, OneByteSpec):
@@ -188,9 +185,7 @@ async def _based_on_adapter(spec: RunSpec, model: HuggingFaceSpec, folder: Path)
     return _validated(msgspec.structs.replace(spec, init="shared", start=ref.root.hex()), folder)
 
 
-async def _based_on_model(
-    spec: RunSpec, model: HuggingFaceSpec, folder: Path, has_run: Callable[[bytes], bool]
-) -> RunSpec:
+async def _based_on_model(spec: RunSpec, model: HuggingFaceSpec, folder: Path) -> RunSpec:
     pretrained = await trio.to_thread.run_sync(Pretrained.read, folder)
     info = await trio.to_thread.run_sync(inspect_for_run, spec, model, pretrained.config)
     await trio.to_thread.run_sync(
@@ -208,15 +203,8 @@ async def _based_on_model(
     model = await trio.to_thread.run_sync(
         _with_tokens, msgspec.structs.replace(spec, model=model), pretrained, folder
     )
-
-    async def spec_with(packed: Pretrained) -> RunSpec:
-        hashed = await _with_file_hashes(model, packed, info)
-        return _validated(msgspec.structs.replace(spec, model=hashed, one_byte=one_byte), folder)
-
-    for form in pretrained.earlier_forms():
-        if has_run(run_id(earlier := await spec_with(form))):
-            return earlier
-    return await spec_with(pretrained)
+    model = await _with_file_hashes(model, pretrained, info)
+    return _validated(msgspec.structs.replace(spec, model=model, one_byte=one_byte), folder)
 
 
 def _with_tokens(spec: RunSpec, pretrained: Pretrained, folder: Path) -> HuggingFaceSpec:

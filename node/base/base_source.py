@@ -199,13 +199,12 @@ async def _empty_if_incomplete(packed: Callable[[], Awaitable[list[bytes]]]) -> 
 
 
 async def _packed_files(folder: Path, spec: RunSpec) -> list[bytes]:
-    """Encode the model in ``folder`` in each format that a release has used."""
     pretrained = await trio.to_thread.run_sync(Pretrained.read, folder)
     if isinstance(spec.model, HuggingFaceSpec) and spec.model.attachments:
         pretrained = await trio.to_thread.run_sync(pretrained.with_attachments, folder)
     if not spec.probes_weights:
         pretrained = await pack_model(folder, pretrained)
-    return [form.to_bytes() for form in [pretrained, *pretrained.earlier_forms()]]
+    return [pretrained.to_bytes()]
 
 
 def _with_local_attachments(pretrained: Pretrained, folder: Path) -> Pretrained:

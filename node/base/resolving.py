@@ -13,13 +13,10 @@ from gossamer.training.spec.run_spec import RunSpec, run_id
 
 
 async def resolve_spec(spec: RunSpec, config: NodeConfig, data_folder: Path | None) -> RunSpec:
-    """Return ``spec`` with its base model pinned, in the form of any run of it in a home's ``data_folder``.
+    """Return ``spec`` with its base model pinned. Random weights are drawn in a home's ``data_folder``.
 
     A model from the hub must fit on this machine before its weights are downloaded. Raises GossamerError.
     """
-
-    def has_run(run: bytes) -> bool:
-        return data_folder is not None and Home.at(data_folder).run_folder(run).exists()
 
     def check_fits(model: str) -> None:
         if not spec.probes_weights:
@@ -29,4 +26,4 @@ async def resolve_spec(spec: RunSpec, config: NodeConfig, data_folder: Path | No
         assert data_folder is not None
         folder = Home.at(data_folder).random_base_folder(run_id(spec))
         return await spec_with_random_base(spec, config.base_path, folder, check_fits)
-    return await spec_based_on(spec, config.base_path, has_run=has_run, before_download=check_fits)
+    return await spec_based_on(spec, config.base_path, before_download=check_fits)

@@ -187,7 +187,7 @@ class Lobby:
         stages = {peer: presence.stage for peer, presence in self.presence.present().items()}
         if self._node is None:
             return [peer for peer, stage in stages.items() if stage == READY]
-        # Members that are not connected, or run an older release, report no stage.
+        # Members that are not connected report no stage.
         members = self._node.contact.members.members(trio.current_time())
         alive = [each.peer for each in members if each.state == "alive" and not is_paused(each.heartbeat)]
         own = (

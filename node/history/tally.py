@@ -76,7 +76,7 @@ class Tally(msgspec.Struct):
 
     def _roll_back(self, height: int, marks: Marks) -> None:
         self.rollbacks = [*self.rollbacks, (self.height, height)][-ROLLBACKS_MAX:]
-        if marks.kept:  # The histories of earlier releases have none.
+        if marks.kept:
             for peer, member in self.members.items():
                 member.rolled_back = max(0.0, member.weight - marks.weight_at(height, peer))
 

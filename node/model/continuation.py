@@ -7,12 +7,13 @@ blob when the new run starts in the same home, and joining nodes fetch it from a
 from __future__ import annotations
 
 from contextlib import suppress
+from pathlib import Path
 
 import msgspec
 from torch import Tensor
 
 from gossamer.node.home.disk import LocalDisk
-from gossamer.node.home.folder import CONTINUED_FOLDER, Home
+from gossamer.node.home.folder import Home
 from gossamer.node.model.last_result import stored_model
 from gossamer.node.model.one_byte_result import stored_coordinates
 from gossamer.node.model.stored_weights import open_store, stored_weights
@@ -28,11 +29,17 @@ from gossamer.training.tokens.special_tokens import with_untrained_tokens
 
 
 async def continue_run(
-    home: Home, run: StoredRun, spec: RunSpec, *, learning_rate: float | None, which: WeightsKind = "live"
+    home: Home,
+    run: StoredRun,
+    spec: RunSpec,
+    folder: Path,
+    *,
+    learning_rate: float | None,
+    which: WeightsKind = "live",
 ) -> RunSpec:
     """Return ``spec``, changed to start from the weights of ``run`` in ``home``, and to ``learning_rate`` if given.
 
-    The caller must hold the home's lock. Raises GossamerError if there are no weights.
+    The weights are stored in ``folder``. The caller must hold the home's lock. Raises GossamerError if there are no weights.
     """
     model, layout = await stored_model(home, run, run.spec)
     if spec.one_byte and spec.lora:
@@ -43,7 +50,7 @@ async def continue_run(
         spec = _with_continued_lora(spec, model)
         _, extended = await stored_model(home, run, spec)
         weights = _rearranged(weights, layout, extended)
-    store = await open_store(LocalDisk(home.run_folder(run.id) / CONTINUED_FOLDER))
+    store = await open_store(LocalDisk(folder))
     start = await store.put(memory_of(weights), owner="start", sync=True)
     spec = msgspec.structs.replace(spec, init="shared", start=start.root.hex())
     if learning_rate is None:
@@ -52,7 +59,7 @@ async def continue_run(
 
 
 def _with_continued_lora(spec: RunSpec, model: TunedModel) -> RunSpec:
-    """Also train the tokens that the new data needs, or that the earlier recipe left frozen."""
+    """Also train the tokens that the new data needs."""
     assert model.folder is not None
     assert model.spec.lora
     lora = msgspec.structs.replace(model.spec.lora, from_adapter=msgspec.UNSET)

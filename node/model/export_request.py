@@ -8,11 +8,10 @@ from typing import Literal
 from gossamer.node.params import Params
 
 
-class Export(Params, frozen=True, omit_defaults=True):
+class Export(Params, frozen=True):
     """``export`` -> {path, bytes, weights_hash, kind, which}: write the model.
 
-    A Hugging Face model is written as a directory unless ``path`` ends in .safetensors or .gguf. Defaults are
-    omitted from the request, so that older nodes accept every request that they can handle.
+    A Hugging Face model is written as a directory unless ``path`` ends in .safetensors or .gguf.
     """
 
     path: str

@@ -20,23 +20,23 @@ from gossamer.gossip.disk import Disk
 from gossamer.gossip.merge.history.chain import MergeChain
 from gossamer.gossip.merge.messages import MergeRecord
 from gossamer.gossip.merge.rounds.adopter import UPDATES_RETAINED_MAX
-from gossamer.gossip.merge.rules.record import genesis_hash
 from gossamer.gossip.messages import BlobRef
 from gossamer.node.curve.storage import best_of, read_best, read_curve
+from gossamer.node.migrate.closed_specs import for_replay
+from gossamer.node.migrate.stored_state import settled_tokens
 from gossamer.node.model.one_byte_result import flat_adapters, stored_coordinates
 from gossamer.node.model.unmerged import far_behind
 from gossamer.node.model.weights import Provenance, WeightsKind
 from gossamer.node.rules.merge_rules import RunMergeRules
 from gossamer.node.runs.stored_run import StoredRun
 from gossamer.node.state.checkpoints import Checkpoint, Checkpoints
-from gossamer.node.state.earlier_account import account_of
 from gossamer.training.layout import ParameterLayout
 from gossamer.training.outer.mixing import RejectedValues
 from gossamer.training.outer.model_hash import model_hash
 from gossamer.training.outer.partitions import Partitions
 from gossamer.training.outer.state import OuterState, decode_state, merge_partitions
 from gossamer.training.serialization import read_safetensors
-from gossamer.training.spec.run_spec import RunSpec, run_id
+from gossamer.training.spec.run_spec import RunSpec
 
 T = TypeVar("T")
 
@@ -104,8 +104,7 @@ async def _merged_weights(
         tensors, progress = read_safetensors(checkpoint.state)
         if report is not None and model_hash(run.spec, tensors["weights"]).hex() == report.weights_hash:
             return tensors["weights"], replace(provenance, merge=report)
-        genesis = genesis_hash(run_id(run.spec))
-        settled = (await account_of(run.disk, checkpoint, run.state, genesis=genesis, shards=1)).settled
+        settled = settled_tokens(checkpoint, run.state)
         behind = far_behind(
             run.spec,
             step=int(progress["step"]),
@@ -137,7 +136,7 @@ async def _replay_last_merge(run: StoredRun, layout: ParameterLayout) -> Tensor 
         return None
     partitions = merge_partitions(layout, run.spec)
     values = torch.empty(layout.total)
-    replay = MergeReplay(run.chain, await open_store(run.disk), run.spec, partitions)
+    replay = MergeReplay(run.chain, await open_store(run.disk), for_replay(run.spec), partitions)
     for partition in range(len(partitions)):
         if (part := await replay.state_after(head.record, partition)) is None:
             return None

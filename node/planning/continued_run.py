@@ -26,8 +26,8 @@ from gossamer.node.planning.data_files import (
 from gossamer.node.planning.length import Doing, find_local_model, plan_length
 from gossamer.node.planning.plan import RunPlan
 from gossamer.node.planning.private_run import with_privacy_facts
-from gossamer.node.planning.remaining_run import remaining_spec, with_reading_of
-from gossamer.node.planning.request import RunRequest, with_context, with_traffic_budget
+from gossamer.node.planning.remaining_run import remaining_spec, with_budget_after, with_reading_of
+from gossamer.node.planning.request import RunRequest, with_context
 from gossamer.node.planning.shared_data import DataToShare, stored_location, with_shared_data
 from gossamer.node.planning.text_checks import text_warnings
 from gossamer.node.runs.lineage import continued_rate, with_earlier, with_rate_in_force
@@ -129,7 +129,7 @@ def plan_continued_run(
         spec = replace(spec, optimizer=with_learning_rate(spec.optimizer, continued_rate(spec, trained)))
     if (has_same_data or _shares_same_files(past.spec, spec)) and _has_same_sequences(past.spec, spec):
         spec = with_reading_of(past, spec)
-    spec = with_earlier(_with_budget(spec, past.spec, request), trained)
+    spec = with_earlier(with_budget_after(past.spec, spec, request), trained)
     return RunPlan(dataclasses.replace(length, spec=spec), context=context, warnings=warnings)
 
 
@@ -145,15 +145,9 @@ def _plan_private(
     if model and request.usage.context:
         plan_context(spec, model.pretrained, None, None, asked=request.usage.context)
     spec = replace(request.usage.apply(spec), train=spec.train)
-    spec = _with_budget(spec, past.spec, request)
+    spec = with_budget_after(past.spec, spec, request)
     plan = RunPlan(plan_length(spec, request.length, location, model, config, doing=doing))
     return with_privacy_facts(plan, request, location, model.pretrained) if model and location.path else plan
-
-
-def _with_budget(spec: RunSpec, earlier: RunSpec, request: RunRequest) -> RunSpec:
-    """A run keeps its budget, or its lack of one, unless its recipe had no budgets."""
-    is_kept = request.traffic is None and earlier.rules.has_traffic_budgets
-    return spec if is_kept else with_traffic_budget(spec, request.traffic)
 
 
 def _is_own_data_of(home: Home, past: PastRun, data: Path | None) -> bool:
@@ -207,7 +201,7 @@ def plan_remaining_run(
     doing: Doing,
 ) -> RunPlan:
     """Plan the rest of ``past``, from weights that have ``done`` steps. Raises GossamerError."""
-    spec = with_earlier(_with_budget(remaining_spec(past, done, request), past.spec, request), trained)
+    spec = remaining_spec(past, done, trained, request)
     if request.data is not None:
         resolve_data_path(spec, request.data, {})
     if spec.privacy:

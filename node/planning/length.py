@@ -133,7 +133,7 @@ class Length:
         if spec.schedule.preset in ("every", "adaptive"):
             every = spec.exchange.every_steps
             is_default = every in (MERGE_STEPS_MIN, merge_steps(self.spec.train.steps, spec.model_shards))
-            if is_default and spec.schedule.preset == "adaptive" and spec.rules.fits_merges_to_length:
+            if is_default and spec.schedule.preset == "adaptive":
                 every = merge_steps(steps, spec.model_shards)
             every = min(every, max(1, steps // MERGES_MIN))
             spec = msgspec.structs.replace(

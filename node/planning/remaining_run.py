@@ -6,19 +6,23 @@ from msgspec.structs import replace
 
 from gossamer.common.errors import GossamerError, UsageError
 from gossamer.node.planning.length import with_warmup_for
-from gossamer.node.planning.request import RunRequest
+from gossamer.node.planning.request import RunRequest, with_traffic_budget
 from gossamer.node.planning.shared_data import with_shared_data
-from gossamer.node.runs.lineage import rate_reached, with_rate_in_force
+from gossamer.node.runs.lineage import rate_reached, with_earlier, with_rate_in_force
 from gossamer.node.runs.past_runs import PastRun
 from gossamer.node.runs.stored_run import StoredRun
+from gossamer.training.spec.defaults import for_new_run
+from gossamer.training.spec.earlier import EarlierSpec
 from gossamer.training.spec.run_spec import RunSpec
 from gossamer.training.spec.sections import CONTINUED_RUNS_MAX, decay_share_of, with_learning_rate
 
 
-def remaining_spec(past: StoredRun, done: int, request: RunRequest) -> RunSpec:
-    """Return the spec for ``past`` after step ``done``. It keeps the recipe, on which the data's order depends."""
+def remaining_spec(past: StoredRun, done: int, trained: EarlierSpec, request: RunRequest) -> RunSpec:
+    """Return the spec for ``past`` after step ``done``. ``trained`` describes the weights at that step."""
     spec, total = with_rate_in_force(past), past.spec.train.steps
     _check(spec, done, request)
+    if spec.is_closed:
+        spec = for_new_run(spec)
     if (shared := spec.shared_data) and shared.epochs:
         left = 1 - done / total
         most = shared.swarm_epochs_max and shared.swarm_epochs_max * left
@@ -31,7 +35,14 @@ def remaining_spec(past: StoredRun, done: int, request: RunRequest) -> RunSpec:
     )
     if share := decay_share_of(optimizer):
         optimizer = replace(optimizer, decay_share=min(1.0, share * total / (total - done)))
-    return with_warmup_for(replace(spec, optimizer=optimizer), total - done)
+    spec = with_warmup_for(replace(spec, optimizer=optimizer), total - done)
+    return with_earlier(with_budget_after(past.spec, spec, request), trained)
+
+
+def with_budget_after(earlier: RunSpec, spec: RunSpec, request: RunRequest) -> RunSpec:
+    """A run keeps its traffic budget, or its lack of one. A closed run may have had no way to set one."""
+    is_kept = request.traffic is None and (earlier.schedule.traffic_bytes_max or not earlier.is_closed)
+    return spec if is_kept else with_traffic_budget(spec, request.traffic)
 
 
 def with_reading_of(past: PastRun, spec: RunSpec) -> RunSpec:

@@ -188,7 +188,7 @@ class RunRequest:
 
 def with_traffic_budget(spec: RunSpec, asked: int | None) -> RunSpec:
     """Return ``spec`` with the budget that was ``asked`` for, or else with the default. Raises UsageError."""
-    if spec.one_byte or spec.schedule.preset != "adaptive" or not spec.rules.has_traffic_budgets:
+    if spec.one_byte or spec.schedule.preset != "adaptive":
         if asked:
             raise UsageError("--traffic needs a run that merges with the adaptive schedule: leave it out")
         return spec

@@ -24,9 +24,10 @@ from gossamer.node.planning.founder import as_requested
 from gossamer.node.planning.request import RunRequest
 from gossamer.node.planning.spec_file import write_run
 from gossamer.node.runs.past_runs import PastRun, past_runs
-from gossamer.node.runs.run_options import fixed_path, read_options
+from gossamer.node.runs.run_options import fixed_path
+from gossamer.node.runs.spec_files import read_in_home
 from gossamer.node.shared_data.origins import remember_origins
-from gossamer.training.spec.run_spec import NAME_PATTERN, RunSpec, load_run_spec, run_id
+from gossamer.training.spec.run_spec import NAME_PATTERN, RunSpec, load_run_spec
 from gossamer.training.spec.sizes import size_text
 
 NEVER_IMPLIED = frozenset({"--share-data", "--from-scratch", "--size", "--full", "--one-byte", "--mix"})
@@ -194,7 +195,7 @@ def spec_files_of(home: Home, run: PastRun) -> list[Path]:
     """Return the saved spec with which ``run`` began and its request, unless the spec was edited since."""
     file = home.specs_folder / f"{run.spec.name}.toml"
     with contextlib.suppress(GossamerError):
-        if read_options(home, run.id).spec_file == run_id(load_run_spec(file)).hex():
+        if (begun := read_in_home(home, file).run) and begun.id == run.id:
             return [file, file.with_suffix(".json")]
     return []
 

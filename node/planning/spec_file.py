@@ -1,4 +1,4 @@
-"""Writes a commented run spec that holds only what a user may want to edit. Its recipe supplies the rest."""
+"""Writes a commented run spec that holds only what a user may want to edit. The other keys have their defaults."""
 
 from __future__ import annotations
 
@@ -26,6 +26,7 @@ HEADER = """\
 # The manual's run spec reference lists the other keys, for example to merge less often."""
 
 ALWAYS_WRITTEN = {
+    "": ("recipe",),
     "model": ("kind", "layers", "width", "heads", "hidden", "context"),
     "lora": ("rank", "alpha", "target_modules"),
     "data": ("source",),
@@ -34,7 +35,7 @@ ALWAYS_WRITTEN = {
     "privacy": ("epsilon", "clip_norm"),
     "one_byte": ("step_size", "probes"),
 }
-"""Other keys are written only if they differ from the recipe's defaults."""
+"""Other keys are written only if they differ from their defaults."""
 
 # The comment above each section. The other ABOUT_ tables override these.
 ABOUT = {
@@ -82,7 +83,7 @@ ABOUT_KEYS = {
     "train_rows": "the text's most frequent tokens, packed. Their embeddings and rows of the output head learn too.",
     "measure_forgetting": "the verdict also shows the loss on general text.",
     "accumulate": "the number of such batches that make one step.",
-    "recipe": "selects the defaults of all keys that this file omits.",
+    "recipe": "the version of the rules for which this file was written.",
     "stewards": "the peer ids of those who may end the run, roll it back or block a member (gossamer keys show).",
     "slowdown_max": "how many times as long the run may take to wait for a slow member with its own data.",
     "traffic_bytes_max": "what a member may send and receive together in 30 days. Remove it to lift the budget.",

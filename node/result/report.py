@@ -13,6 +13,7 @@ from gossamer.training.spec.run_spec import RunSpec
 MEMBERS_NAMED_MAX = 8
 NEW_TEXT = "the new text"
 GENERAL_TEXT = "general text"
+MAYBE_TRAINED = "the held-out data may have been trained under the rules of an earlier version"
 VERDICTS = {"improved": "the model improved", "worse": "the model got worse", "unclear": "no clear change"}
 
 
@@ -45,7 +46,7 @@ def run_result(
         tokens=tokens,
         trained_s=trained_s,
         alone_s=alone_s,
-        verdict_text="" if spec.is_custom else _verdict_text(losses, own) + _scope(sources),
+        verdict_text="" if spec.is_custom else _verdict_text(losses, own) + _scope(sources) + _doubt(spec),
         loss_text=_loss_text(losses, unit),
         choice_text=choice,
         members_text=_members_text(members, history, unit, own),
@@ -105,6 +106,11 @@ def _scope(sources: list[SourceResult]) -> str:
         return ""
     worse = ", ".join(each.label for each in sources[1:] if each.verdict == "worse")
     return f", on {sources[0].label}" + (f"; it got worse on {worse}" if worse else "")
+
+
+def _doubt(spec: RunSpec) -> str:
+    has_closed_run = spec.earlier and any(run.closed for run in spec.earlier.runs)
+    return f"; {MAYBE_TRAINED}" if has_closed_run else ""
 
 
 def _verdict_text(losses: Comparison, own: str) -> str:

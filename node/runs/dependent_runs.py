@@ -14,7 +14,7 @@ from gossamer.node.runs.past_runs import PastRun, past_runs
 def detach_bases(home: Home, out: Path, exported: bytes | None) -> list[str]:
     """Let the runs whose base model is in ``out`` keep it, and return their names. Raises GossamerError.
 
-    A hard link keeps the file by itself. A symbolic link, which earlier releases made, is replaced with one.
+    A hard link keeps the file by itself. A symbolic link is replaced with one.
     """
     names = []
     for run in past_runs(home):

@@ -1,7 +1,7 @@
 """Sums up the training behind a continued run's initial weights.
 
-From recipe 6, the spec holds that summary, so it reaches all members and outlasts the earlier runs. For other specs,
-it is derived from the runs that are still in the home.
+The spec holds that summary, so it reaches all members and outlasts the earlier runs. For a spec without one, it is
+derived from the runs that are still in the home.
 """
 
 from __future__ import annotations
@@ -64,8 +64,6 @@ def with_rate_in_force(run: StoredRun) -> RunSpec:
 
 def with_earlier(spec: RunSpec, earlier: EarlierSpec) -> RunSpec:
     """Record ``earlier`` in ``spec``, whose rate no user has changed yet."""
-    if not spec.rules.records_earlier_runs:
-        return spec
     return replace(spec, earlier=replace(earlier, planned_rate=spec.optimizer.learning_rate))
 
 
@@ -118,7 +116,13 @@ async def training_through(
     members = _members(run, is_best)
     tokens = sum(member.tokens for member in members)
     data = shared_text(spec) if spec.shared_data else data_text(spec)
-    summary = EarlierRun(name=spec.name, id=run.id.hex(), data=data[:DATA_CHARS_MAX], tokens=tokens)
+    summary = EarlierRun(
+        name=spec.name,
+        id=run.id.hex(),
+        data=data[:DATA_CHARS_MAX],
+        tokens=tokens,
+        closed=spec.is_closed or UNSET,
+    )
     rate = spec.optimizer.learning_rate
     return EarlierSpec(
         tokens=before.tokens + tokens,

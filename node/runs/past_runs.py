@@ -8,18 +8,30 @@ from __future__ import annotations
 import contextlib
 import os
 import shutil
+from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
 
 from blake3 import blake3
 from msgspec import UNSET
 
+from gossamer.common.errors import Fix, GossamerError
 from gossamer.gossip.blobs.manifests import FOLDER as BLOBS
 from gossamer.gossip.merge.history.chain import RECORDS
 from gossamer.node.home.folder import BASE_FOLDER, CONTINUED_FOLDER, SPEC_FILE, Home
+from gossamer.node.migrate.closed_specs import stored_spec
 from gossamer.node.state.checkpoints import FOLDER, checkpoint_step_of
 from gossamer.training.spec.models import HuggingFaceSpec
-from gossamer.training.spec.run_spec import RunSpec, SpecError, run_id, spec_from_bytes
+from gossamer.training.spec.run_spec import RunSpec, SpecError
+
+
+class UnreadableRun(GossamerError):
+    """The spec in a run's folder is missing, damaged, or from a later version."""
+
+    def __init__(self, folder: Path, why: str, fix: Fix = "") -> None:
+        restore = f"restore {SPEC_FILE} from a backup or from another member's home, or join the run again"
+        super().__init__(f"cannot read the run in {folder}", why=why, fix=fix or restore)
+        self.folder = folder
 
 
 @dataclass(frozen=True, slots=True)
@@ -31,25 +43,53 @@ class PastRun:
 
 
 def past_run(home: Home, run: bytes | None) -> PastRun | None:
-    """Return the stored ``run``, or None if it is missing or this release cannot read it."""
-    if run is None:
-        return None
-    folder = home.run_folder(run)
-    try:
-        data = (folder / SPEC_FILE).read_bytes()
-        spec = spec_from_bytes(data)
-    except (OSError, SpecError):
-        return None
-    return PastRun(run, spec, _newest_step(folder)) if blake3(data).digest() == run else None
+    """Return the stored ``run``, or None if it is missing or one of the ``unreadable_runs``."""
+    with contextlib.suppress(UnreadableRun):
+        if run is not None and (past := _read(home.run_folder(run))).id == run:
+            return past
+    return None
 
 
 def past_runs(home: Home) -> list[PastRun]:
-    """Return every stored run that this release can read."""
-    found = []
-    for file in sorted(home.runs_folder.glob(f"*/{SPEC_FILE}")):
-        with contextlib.suppress(OSError):
-            found.append(past_run(home, blake3(file.read_bytes()).digest()))
-    return [past for past in found if past is not None]
+    """Return every stored run but the ``unreadable_runs``."""
+    return [each for each in _read_all(home) if isinstance(each, PastRun)]
+
+
+def unreadable_runs(home: Home) -> list[UnreadableRun]:
+    return [each for each in _read_all(home) if isinstance(each, UnreadableRun)]
+
+
+def last_stored_run(home: Home) -> PastRun | None:
+    """Return the home's default run, or None if nothing of it is stored. Raises UnreadableRun."""
+    run = home.remembered_run()
+    return _read(home.run_folder(run)) if run is not None and _holds_a_run(home.run_folder(run)) else None
+
+
+def _read_all(home: Home) -> Iterator[PastRun | UnreadableRun]:
+    for folder in filter(_holds_a_run, sorted(home.runs_folder.glob("[!.]*/"))):
+        try:
+            yield _read(folder)
+        except UnreadableRun as error:
+            yield error
+
+
+def _holds_a_run(folder: Path) -> bool:
+    """A node that has not received the spec yet may already have a key and addresses."""
+    return any(os.path.lexists(folder / name) for name in (SPEC_FILE, FOLDER, RECORDS))
+
+
+def _read(folder: Path) -> PastRun:
+    try:
+        data = (folder / SPEC_FILE).read_bytes()
+    except OSError as error:
+        raise UnreadableRun(folder, f"{SPEC_FILE}: {error.strerror}") from error
+    run = blake3(data).digest()
+    if not run.hex().startswith(folder.name):
+        raise UnreadableRun(folder, f"{SPEC_FILE} is damaged, or the folder was renamed")
+    try:
+        return PastRun(run, stored_spec(data), _newest_step(folder))
+    except SpecError as error:
+        raise UnreadableRun(folder, f"{error.what}: {error.why}", error.fixes) from error
 
 
 def has_merges(home: Home, run: PastRun) -> bool:
@@ -91,15 +131,14 @@ def _newest_step(folder: Path) -> int:
     return checkpoint_step_of(max(names, default="")) or 0
 
 
-def copy_base_from_past_runs(home: Home, spec: RunSpec) -> None:
-    """Link or copy the base blobs that ``spec`` needs into its run folder, if another run in ``home`` has them."""
+def copy_base_from_past_runs(home: Home, spec: RunSpec, blobs: Path) -> None:
+    """Link or copy the base blobs that ``spec`` needs into ``blobs``, if another run in ``home`` has them."""
     wanted = [] if spec.start is UNSET else [spec.start]
     if isinstance(spec.model, HuggingFaceSpec) and spec.model.files:
         wanted.append(spec.model.files)
     if spec.one_byte and spec.lora:
         wanted.append(spec.one_byte.base)
     wanted += [source.listing for source, _ in spec.shared_sources]
-    blobs = home.run_folder(run_id(spec)) / BLOBS
     for root in wanted:
         if any(blobs.glob(f"{root}-*")):
             continue

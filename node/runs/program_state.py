@@ -17,7 +17,8 @@ from torch import Tensor
 
 from gossamer.common.errors import GossamerError
 from gossamer.gossip.messages import Count
-from gossamer.training.serialization import read_safetensors
+from gossamer.training.inner.learner import Snapshot
+from gossamer.training.serialization import read_safetensors, safetensors_parts
 
 FILE = "program-state.safetensors"
 TENSOR_BYTES_MIN, TENSOR_BYTES_PER_VALUE, TENSOR_BYTES_MAX = 64 << 20, 16, 1 << 30
@@ -80,6 +81,16 @@ def read_state(run_folder: Path) -> ProgramState | None:
             why="it holds the schedulers' positions and the tensors that are not merged",
             fix="delete it, and start the program while another member is running, which has a copy",
         ) from error
+
+
+def checkpoint_identity(run: bytes) -> dict[str, str]:
+    return {"format": "custom-1", "run": run.hex()}
+
+
+def checkpoint_parts(run: bytes, weights: Tensor, step: int, tokens: int) -> Snapshot:
+    """The program owns the data and the optimizer, so a checkpoint holds only the weights and the counters."""
+    metadata = checkpoint_identity(run) | {"step": str(step), "tokens": str(tokens)}
+    return safetensors_parts({"weights": weights}, metadata)
 
 
 def unmerged_tensors(run_folder: Path) -> dict[str, Tensor]:

@@ -72,7 +72,7 @@ class StoredRun(PastRun):
         """Whether the run has ended, however many steps this member took. A run of users' programs never does."""
         if self.spec.is_custom:
             return False
-        # Earlier releases did not record the end in the history, and a crash may prevent that.
+        # The history may lack the end, as after a crash.
         return self.history.is_finished is True or self.curve.is_complete or self._merged_fraction == 1
 
     @property

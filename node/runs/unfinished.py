@@ -1,4 +1,4 @@
-"""Carries a member's place in its data and its held-out records over to a continued run."""
+"""Carries a member's place in its data, its held-out records and its optimizer state over to a continued run."""
 
 from __future__ import annotations
 
@@ -7,6 +7,7 @@ from contextlib import suppress
 from pathlib import Path
 
 import msgspec
+import structlog
 from safetensors import SafetensorError, safe_open
 
 from gossamer.common.system.files import replace, unlimited_path
@@ -15,7 +16,24 @@ from gossamer.node.runs.past_runs import continued_run, past_runs
 from gossamer.node.state.checkpoints import FOLDER
 from gossamer.training.data.held_out_pin import INHERITED, PREFIX
 from gossamer.training.data.sharing import ReadingState, SharedReader
+from gossamer.training.inner.trainer import CheckpointError, Trainer
 from gossamer.training.spec.run_spec import RunSpec, run_id
+
+INHERITED_FILE = "inherited.safetensors"
+"""In the folder of a successor, the last checkpoint of its closed run."""
+
+log = structlog.get_logger()
+
+
+def inherit_optimizer(trainer: Trainer, run_folder: Path) -> None:
+    """Give a successor's trainer the optimizer state of the closed run. A checkpoint of its own then replaces it."""
+    if not (file := run_folder / INHERITED_FILE).exists():
+        return
+    try:
+        with safe_open(file, "pt") as checkpoint:
+            trainer.inherit(checkpoint.metadata() or {}, checkpoint.get_tensor)
+    except (OSError, SafetensorError, CheckpointError) as error:
+        log.info("the optimizer starts afresh, because the closed run's state does not fit", why=str(error))
 
 
 def continue_reading(reader: SharedReader, spec: RunSpec, home: Home) -> None:

@@ -33,9 +33,13 @@ def source_location(run_folder: Path, spec: RunSpec, shared: SharedDataSpec) -> 
     location = DataLocation(run_folder / folder_name(shared), may_shard=True)
     if shared.streamed:
         location = streamed_location(shared)
-    return with_source_rules(
-        replace(location, cache=run_folder / folder_name(shared, "tokens")), spec, shared
+    # A closed run's folder is never changed, so the home's cache takes its tokens.
+    cache = (
+        run_folder.parent.with_name("tokens")
+        if spec.is_closed
+        else run_folder / folder_name(shared, "tokens")
     )
+    return with_source_rules(replace(location, cache=cache), spec, shared)
 
 
 def folder_name(shared: SharedDataSpec, stem: str = FOLDER) -> str:

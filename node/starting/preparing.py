@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING
 import msgspec
 
 from gossamer.common.system import files
+from gossamer.gossip.blobs.manifests import FOLDER as BLOBS
 from gossamer.node.daemon.node_start import NodeStart
 from gossamer.node.runs.past_runs import PastRun, copy_base_from_past_runs
 from gossamer.node.starting import privacy
@@ -73,7 +74,7 @@ def _settle(start: NodeStart, request: StartRequest) -> Prepared:
     superseded = None
     if spec is not None and not start.is_rendezvous:
         superseded = superseded_run(home, spec)
-        copy_base_from_past_runs(home, spec)
+        copy_base_from_past_runs(home, spec, home.run_folder(start.run_id) / BLOBS)
     if request.key_file is not None:
         privacy.copy_key(request.key_file, home, start.run_id)
     return Prepared(start, superseded, privacy.settle_access(start, request.private))

@@ -7,9 +7,9 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from gossamer.node.home.folder import Home
-from gossamer.node.runs.past_runs import PastRun, past_run, past_runs
-from gossamer.node.runs.run_options import read_options
-from gossamer.training.spec.run_spec import RunSpec, load_run_spec, run_id
+from gossamer.node.runs.past_runs import PastRun, past_run
+from gossamer.node.runs.spec_files import read_in_home
+from gossamer.training.spec.run_spec import RunSpec, run_id
 
 
 @dataclass(frozen=True, slots=True)
@@ -21,6 +21,8 @@ class FromSpec:
     """The run in this home that began with the same file."""
     model: str | None = None
     """The ``--model`` for which the spec was planned."""
+    note: str = ""
+    """What the user should know about the file."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -37,21 +39,12 @@ class Join:
 Target = FromSpec | Resume | Join
 
 
-def target_of_file(home: Home, file: Path, model: str | None = None) -> FromSpec:
+def target_of_file(home: Home, path: Path, model: str | None = None) -> FromSpec | Resume:
     """Raises SpecError."""
-    spec = load_run_spec(file)
-    return FromSpec(spec, _run_started_from(home, spec), model)
-
-
-def _run_started_from(home: Home, spec: RunSpec) -> bytes | None:
-    """Return the run in ``home`` that began with the spec file ``spec``, preferring the last one."""
-    wanted, last = run_id(spec).hex(), home.remembered_run()
-    for past in sorted(past_runs(home), key=lambda past: past.id != last):
-        if past.id.hex() == wanted:
-            return past.id
-        if past.spec.name == spec.name and read_options(home, past.id).spec_file == wanted:
-            return past.id
-    return None
+    file = read_in_home(home, path)
+    if file.run and file.is_settled:
+        return Resume(file.run.id)
+    return FromSpec(file.spec, file.run.id if file.run else None, model, file.note)
 
 
 def superseded_run(home: Home, spec: RunSpec) -> PastRun | None:

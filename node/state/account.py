@@ -23,8 +23,6 @@ from gossamer.gossip.stored_file import SEALED_CBOR, StoredFile
 
 FOLDER = "accounts"
 INPUTS_SUFFIX = ".inputs"
-EARLIER_FILES = ("merges/contribution", "merges/origin")
-"""Where releases up to 0.5.0 kept parts of the newest checkpoint's account."""
 
 Run = Callable[[Callable[[], Data]], Awaitable[Data]]
 """Executes work that would stall the event loop."""
@@ -103,7 +101,7 @@ async def read_account(disk: Disk, serial: int) -> Account | None:
     if (header := await file.load(disk)) is None:
         return None
     slots = []
-    if inputs := await read_inputs(disk, file.path + INPUTS_SUFFIX, header.sizes, header.digest):
+    if inputs := await _read_inputs(disk, file.path + INPUTS_SUFFIX, header.sizes, header.digest):
         remaining = iter(inputs)
         for slot in header.slots:
             tokens = [range(*bounds) for bounds in slot.tokens]
@@ -112,7 +110,7 @@ async def read_account(disk: Disk, serial: int) -> Account | None:
     return Account(header.base, header.record, header.settled, tuple(slots), header.tokens)
 
 
-async def read_inputs(disk: Disk, path: str, sizes: Sequence[int], digest: bytes) -> Sequence[Data]:
+async def _read_inputs(disk: Disk, path: str, sizes: Sequence[int], digest: bytes) -> Sequence[Data]:
     """Return the parts of a file of inputs, or none if it is missing or damaged."""
     with contextlib.suppress(OSError):
         bounds = pairwise(accumulate(sizes, initial=0))
@@ -125,7 +123,6 @@ async def read_inputs(disk: Disk, path: str, sizes: Sequence[int], digest: bytes
 async def delete_other_accounts(disk: Disk, serials: Collection[int]) -> None:
     kept = {_file(serial).path for serial in serials}
     paths = [path for path, _ in await disk.list(FOLDER)]
-    paths += [path for path, _ in await disk.list("merges") if path.startswith(EARLIER_FILES)]
     if stale := [path for path in paths if path.removesuffix(INPUTS_SUFFIX) not in kept]:
         await disk.delete(*stale)
 

@@ -37,11 +37,15 @@ class Checkpoint:
     state: Data
     """A large state is memory-mapped."""
     serial: int
+    path: str
     is_newest: bool
     based_on: bytes | None
-    """The merge that the weights are based on; None if an older release wrote the checkpoint."""
+    """The merge that the weights are based on, if the checkpoint was written with an account."""
     account: Account | None = None
-    """None if it is damaged, in one-byte mode, or if an older release wrote the checkpoint."""
+    """None if it is damaged, or in one-byte mode."""
+
+    def account_or_base(self, genesis: bytes) -> Account:
+        return self.account or Account(self.based_on or genesis)
 
 
 async def _run_inline(work: Callable[[], Data]) -> Data:
@@ -111,10 +115,8 @@ class Checkpoints:
                 based_on = _merge_in(path)
                 account = await read_account(self._disk, serial) if based_on else None
                 if account is not None and account.base != based_on:
-                    account = (
-                        None  # It is left over from a failed checkpoint, and an older release wrote this one.
-                    )
-                return Checkpoint(step, state, serial, path == generations[0], based_on, account)
+                    account = None  # It is left over from a failed checkpoint.
+                return Checkpoint(step, state, serial, path, path == generations[0], based_on, account)
             log.warning("checkpoint damaged, trying the previous one", path=path)
         return None
 

@@ -24,7 +24,7 @@ PATH = "node.json"
 class NodeState(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     incarnation: int = 0
     tokens_at_last_merge: int | UnsetType = msgspec.field(name="tokens_at_anchor", default=UNSET)
-    """The settled tokens at ``last_merge``, in a home whose checkpoints have no accounts."""
+    """Only closed runs have it (``node.migrate.stored_state``)."""
     last_merge: MergeReport | None = None
     """The report of the last merge that a checkpoint was based on; None before the first merge."""
     tokens_merged: int = 0
@@ -32,7 +32,7 @@ class NodeState(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     loss_at_start: float | None = None
     """Held-out loss of the weights that the run began with, if it was measured."""
     tokens_by_shard: tuple[int, ...] | UnsetType = UNSET
-    """``tokens_at_last_merge`` for each shard of the model, if they differ. That field then has the smallest."""
+    """Only closed runs have it."""
 
 
 STATE_FILE = StoredFile(PATH, NodeState, HASHED_JSON)

@@ -20,7 +20,7 @@ from gossamer.node.estimates.member_needs import Footprint
 from gossamer.node.home.config import NodeConfig
 from gossamer.node.home.folder import Home
 from gossamer.node.runs.trained_precision import remember_precision
-from gossamer.node.runs.unfinished import continue_reading, inherit_data_notes
+from gossamer.node.runs.unfinished import continue_reading, inherit_data_notes, inherit_optimizer
 from gossamer.node.shared_data.location import shared_location
 from gossamer.node.trainer.compiling import (
     compile_model,
@@ -187,6 +187,7 @@ def build_trainer(
     ):
         keep_compiled_code(setup.run_folder)
         compile_model(trainer, config)
+    inherit_optimizer(trainer, setup.run_folder)
     if trainer.reader:
         continue_reading(trainer.reader, spec, Home.at(setup.data_folder))
     return trainer

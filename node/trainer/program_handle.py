@@ -1,7 +1,6 @@
 """The node's handle on a user's program, which attaches through ``gossamer.Swarm``.
 
-The program owns the data and the optimizer, so a checkpoint holds only the weights and the step. While no program
-is attached, the node holds the weights itself and keeps adopting merges. A step counts as one token.
+While no program is attached, the node holds the weights itself and keeps adopting merges. A step counts as one token.
 """
 
 from __future__ import annotations
@@ -15,6 +14,7 @@ from torch import Tensor
 
 from gossamer.common.buffers import Data
 from gossamer.node.compute import Compute
+from gossamer.node.runs.program_state import checkpoint_identity, checkpoint_parts
 from gossamer.node.trainer.handle import TrainerHandle
 from gossamer.node.trainer.link import Call
 from gossamer.node.trainer.protocol import Progress
@@ -22,7 +22,7 @@ from gossamer.training.codecs.codec import all_finite
 from gossamer.training.inner.learner import Snapshot, WeightsUnavailable
 from gossamer.training.inner.trainer import bad_checkpoint
 from gossamer.training.layout import ParameterLayout
-from gossamer.training.serialization import read_safetensors, safetensors_parts
+from gossamer.training.serialization import read_safetensors
 from gossamer.training.spec.models import CustomSpec
 from gossamer.training.spec.run_spec import RunSpec, run_id
 from gossamer.training.spec.tensor_table import unpack_table
@@ -47,7 +47,6 @@ class ProgramHandle(TrainerHandle):
         """Of the program's batches, the latest last. There is one for each doubling of its steps."""
         self.logged: dict[str, float] = {}
         """The latest values that the program has passed to ``Swarm.log``."""
-        self._identity = {"format": "custom-1", "run": run_id(spec).hex()}
 
     @property
     def stalled_after_s(self) -> float:
@@ -92,8 +91,7 @@ class ProgramHandle(TrainerHandle):
 
     def checkpoint(self) -> tuple[int, Snapshot]:
         weights = self.copy()
-        metadata = self._identity | {"step": str(self.step), "tokens": str(self.tokens)}
-        return self.step, safetensors_parts({"weights": weights}, metadata)
+        return self.step, checkpoint_parts(run_id(self.spec), weights, self.step, self.tokens)
 
     async def restore(self, data: Data) -> None:
         await self.between_steps(partial(self._load, data))
@@ -101,7 +99,7 @@ class ProgramHandle(TrainerHandle):
     def _load(self, data: Data) -> None:
         try:
             tensors, metadata = read_safetensors(data)
-            if not metadata.items() >= self._identity.items():
+            if not metadata.items() >= checkpoint_identity(run_id(self.spec)).items():
                 raise ValueError("it belongs to another run, model or version")
             step = int(metadata["step"])
             tokens = int(metadata["tokens"])

@@ -45,8 +45,8 @@ async def evaluate_stored(
         scorer.losses(layout.views(values), bytes_max),
         (provenance.state or model_hash(run.spec, values)).hex(),
     )
-    measurements = stored.measurements
-    if which != "live" and bytes_max is None and not measurements.has_pair(weights):
+    measurements, is_whole = stored.measurements, which != "live" and bytes_max is None
+    if is_whole and not (measurements.has_pair(weights) or run.spec.is_closed):
         before = None
         if "start" in config.measure:
             before = scorer.losses(await stored_initial_weights(home, run, scorer.task, layout, peer))

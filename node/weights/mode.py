@@ -43,8 +43,6 @@ from gossamer.node.progress.curve_recorder import AdoptedMerge, CurveRecorder
 from gossamer.node.progress.data_sharing import DataSharing
 from gossamer.node.rules.merge_rules import RunMergeRules
 from gossamer.node.state.account import Account
-from gossamer.node.state.checkpoints import Checkpoint
-from gossamer.node.state.earlier_account import account_of
 from gossamer.node.state.persistent_state import NodeState, NodeStateStore
 from gossamer.node.status import (
     FinishVotes,
@@ -435,19 +433,10 @@ class WeightsMode:
 
     async def _resume_account(self) -> None:
         host, resumed = self.merge_host, self.checkpointer.resumed
-        account = Account(host.genesis) if resumed is None else await self.account_of(resumed)
+        account = Account(host.genesis) if resumed is None else resumed.account_or_base(host.genesis)
         may_have_contributed = self.node.options.trains and self.merger.member.may_have_contributed
         host.live.resume(account, open_round=self.merger.head if may_have_contributed else None)
         await host.live.fill_slots()
-
-    async def account_of(self, checkpoint: Checkpoint) -> Account:
-        return await account_of(
-            self.node.runtime.disk,
-            checkpoint,
-            self._memory.state,
-            genesis=self.merge_host.genesis,
-            shards=self.shape.rotation,
-        )
 
     def start(self, nursery: trio.Nursery) -> None:
         self._tasks = nursery

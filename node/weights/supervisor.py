@@ -39,7 +39,7 @@ async def _attach(
     """Give the trainer the weights that the node holds, or else move those of its checkpoint to the last merge."""
     trainer, host = mode.trainer, mode.merge_host
     await trainer.between_steps(partial(trainer.attach, link))
-    account = None if resumed is None else await mode.account_of(resumed)
+    account = None if resumed is None else resumed.account_or_base(host.genesis)
     await host.live.replace_lost_weights(account, initial, launcher.begin_afresh)
     await trainer.between_steps(mode.exchanges.cancel_mixes)
 

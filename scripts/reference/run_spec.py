@@ -11,8 +11,7 @@ from msgspec import inspect as schema
 from gossamer.node.planning.new_run import STEPS_MIN
 from gossamer.node.planning.step_size import TOKENS_MIN
 from gossamer.training.spec import defaults
-from gossamer.training.spec.recipe_rules import LATEST
-from gossamer.training.spec.recommended import Table, with_recipe
+from gossamer.training.spec.recommended import Table, defaults_for, with_defaults
 from gossamer.training.spec.run_spec import RunSpec
 from gossamer.training.spec.shared_data import MixedSourceSpec, SharedDataSpec
 from scripts.reference.rendering import (
@@ -36,22 +35,11 @@ gossamer train new run.toml       # writes a commented spec with recommended val
 gossamer config check run.toml    # validates it
 ```
 
-Begin a handwritten spec with `recipe = 6`. The **Default** columns give the value of an omitted key in a LoRA fine-tune
-with that recipe, and then any exceptions: for a *full* fine-tune, the built-in *GPT* and *MLP*, and a spec with
-*no recipe*. [ALGORITHMS.md](ALGORITHMS.md) explains the defaults, and
-[RESEARCH.md](RESEARCH.md#other-methods) the alternatives.
-"""
-RECIPE = """
-A recipe's defaults never change, because they are part of the run id. Recipe 2 differs from later ones in these:
-
-* LoRA uses `optimizer.kind = "adamw"`, with a rate that ignores the model's depth.
-* `exchange.every_steps` does not grow with the run, which has at most 10,000 merges instead.
-* The GPT has `outer.variance_correction = true`, `outer.momentum = 0.6` and `outer.warmup = 0.3`. From recipe 3, the
-  last two apply if you set the first to a boolean.
-
-`gossamer.Swarm` uses the GPT's `schedule`, `merge` and `outer` (in recipe 2, a fine-tune's), but without
-`outer.scale_with_swarm`. Outside its own section, one-byte mode takes only `init`, `data.reader` and, with adapters,
-`data.held_out_bytes` from the recipe.
+Begin a handwritten spec with `recipe = 6`. The **Default** columns give the value of an omitted key in a LoRA fine-tune,
+and then any exceptions: for a *full* fine-tune, and for the built-in *GPT* and *MLP*. If you set the GPT's
+`outer.variance_correction` to a boolean, `outer.momentum` defaults to 0.6 and `outer.warmup` to 0.3. `gossamer.Swarm`
+uses the GPT's `schedule`, `merge` and `outer`, but without `outer.scale_with_swarm`.
+[ALGORITHMS.md](ALGORITHMS.md) explains the defaults, and [RESEARCH.md](RESEARCH.md#other-methods) the alternatives.
 """
 TRAIN_NEW_NOTES = f"""
 `gossamer train new` and `gossamer run --model` fit a fine-tune to the data and the machine:
@@ -75,7 +63,7 @@ MODELS: dict[str, Table] = {
     "MLP": {"kind": "mlp"},
 }
 TEXT_SECTIONS = ("data", "one_byte")
-"""The recipe's defaults for these sections concern only language models."""
+"""The defaults of these sections concern only language models."""
 HEADER = ["Key", "Type", "Default", "Description"]
 
 
@@ -88,8 +76,6 @@ def render() -> str:
         "## Top level",
         table(HEADER, _rows(root, "", attribute_docs(RunSpec))),
         *_sections(root, "", level=2),
-        "## Recipes",
-        RECIPE,
         "## What train new writes",
         TRAIN_NEW_NOTES,
     )
@@ -117,16 +103,15 @@ def _rows(struct: schema.StructType, prefix: str, docs: dict[str, str]) -> Itera
 
 
 def _defaults(path: str, plain: object, selected: Table) -> str:
-    """Describe a key's defaults in a section of the ``selected`` kind. Without a recipe, it is ``plain``."""
+    """Describe a key's defaults in a section of the ``selected`` kind. ``plain`` is that of its class."""
     section, _, key = path.rpartition(".")
     runs: dict[str, list[str]] = {}
     for name, model in MODELS.items():
         if name == "MLP" and section in TEXT_SECTIONS:
             continue
-        fields = with_recipe({"recipe": LATEST, "model": model} | ({section: selected} if section else {}))
-        del fields["recipe"]
+        written = {"model": model} | ({section: selected} if section else {})
+        fields = with_defaults(written, defaults_for(written))
         runs.setdefault(_value(fields.get(section, fields).get(key, plain)), []).append(name)
-    runs.setdefault(_value(plain), []).append("no recipe")
     usual, *exceptions = runs
     return "<br>".join([usual, *(f"{', '.join(runs[value])}: {value}" for value in exceptions)])
 

@@ -98,7 +98,7 @@ class RankTrainer(Trainer):
         elif self._order.changed == "everything":
             for vector in self._vectors().values():
                 _communicate(dist.broadcast, vector, 0)
-            self._optimizer.resume(self.step - self.idle_steps)
+            self._resume_optimizer()
 
     def _own_share(self, batches: Sequence[Batch]) -> Sequence[Batch]:
         """A rank that runs out of memory repeats only this part, because it has not communicated yet."""

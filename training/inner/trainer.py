@@ -150,6 +150,7 @@ class Trainer:
         if spec.train.sampling == "disjoint" and self.task.sequences is not None:
             self.reader = reader_of(self.task.sequences, run=spec.train.reading_key(run), peer=peer)
         self.idle_steps = 0
+        self._inherited_steps = 0
         self.dropped = DroppedSteps(str(self.device))
         self._unchecked: list[Tensor] = []
         """For each step of the slice, whether its gradient and its loss were finite. They stay on the device."""
@@ -546,7 +547,23 @@ class Trainer:
 
     def load(self, data: Data) -> None:
         vectors, header, reading = read_checkpoint(data, self._run, self.layout)
-        own = self._vectors()
+        self._load_vectors(vectors, self._vectors())
+        self.step, self.tokens, self._open_step = header.step, header.tokens, None
+        self.idle_steps = min(header.skipped or 0, self.step)
+        self._resume_optimizer()
+        self.precision.loss_scale = header.loss_scale or self.precision.loss_scale
+        if self.reader and reading:
+            self.reader.resume(reading)
+
+    def inherit(self, metadata: Mapping[str, str], read: Callable[[str], Tensor]) -> None:
+        """Take only the optimizer's state from a checkpoint of another run. Raises CheckpointError unless it fits."""
+        if metadata.get("layout") != self.layout.digest.hex():
+            raise bad_checkpoint("it has other parameters")
+        self._load_vectors({name: read(name) for name in self._optimizer.state}, self._optimizer.state)
+        self._inherited_steps = int(metadata["step"]) - int(metadata.get("skipped", 0))
+        self._resume_optimizer()
+
+    def _load_vectors(self, vectors: Mapping[str, Tensor], own: Mapping[str, Tensor]) -> None:
         if vectors.keys() != own.keys():
             raise bad_checkpoint(f"it holds {', '.join(sorted(vectors)) or 'nothing'}")
         for name, vector in vectors.items():
@@ -561,12 +578,9 @@ class Trainer:
         self._pending_copies.finish()
         for name, vector in vectors.items():
             own[name].copy_(vector)
-        self.step, self.tokens, self._open_step = header.step, header.tokens, None
-        self.idle_steps = min(header.skipped or 0, self.step)
-        self._optimizer.resume(self.step - self.idle_steps)
-        self.precision.loss_scale = header.loss_scale or self.precision.loss_scale
-        if self.reader and reading:
-            self.reader.resume(reading)
+
+    def _resume_optimizer(self) -> None:
+        self._optimizer.resume(self._inherited_steps + self.step - self.idle_steps)
 
     def _vectors(self) -> dict[str, Tensor]:
         return {"weights": self._live, **self._optimizer.state}

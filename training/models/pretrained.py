@@ -4,8 +4,7 @@ The blob holds the config, the tokenizer and the extra files (chat template, spe
 config). It also lists the weight files if the run transfers them individually. The run spec identifies the
 blob by hash, so a joining node needs no local copy of the model.
 
-The extra files are stored under a key of the config, because gossamer 0.1.0 accepts only a config and a
-tokenizer. Blobs written by that version lack the key; ``without_extra_files`` reproduces their form.
+The extra files are stored under a key of the config, if there are any.
 Attachments (``training.models.attachments``) are in the blob only if the run spec sets ``model.attachments``.
 """
 
@@ -37,7 +36,6 @@ from gossamer.training.models.definition.pretrained_config import (
     canonical_file,
     unreadable,
     unusable,
-    without_float_tags,
 )
 from gossamer.training.models.definition.towers import TRAINED_BY_DEFAULT
 from gossamer.training.models.formats.base_weights import Shapes, shapes_of
@@ -221,15 +219,6 @@ class Pretrained:
                 attachments=attachments,
             )
         )
-
-    def without_extra_files(self) -> Pretrained:
-        return replace(self, extra_files={})
-
-    def earlier_forms(self) -> list[Pretrained]:
-        """Return the other forms in which earlier releases may have serialized this model."""
-        untagged = replace(self, config=without_float_tags(self.config))
-        forms = [untagged] if self.weights else [untagged, untagged.without_extra_files()]
-        return [form for form in forms if form != self]
 
     def open_tokenizer(self) -> Any:
         fields = json.loads(self.config)

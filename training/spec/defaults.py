@@ -1,4 +1,4 @@
-"""The specs of new runs: the latest recipe, and the values that depend on the model and the machine."""
+"""The specs of new runs: the defaults, and the values that depend on the model and the machine."""
 
 from __future__ import annotations
 
@@ -10,7 +10,6 @@ import msgspec
 from msgspec.structs import replace
 
 from gossamer.training.spec.models import CustomSpec, HuggingFaceSpec, LoraSpec, MlpSpec
-from gossamer.training.spec.recipe_rules import LATEST
 from gossamer.training.spec.recommended import MERGE_STEPS_MIN, TUNING_OUTER, defaults_for, with_defaults
 from gossamer.training.spec.run_spec import OPEN_ENDED, RunSpec, spec_from_fields
 from gossamer.training.spec.sections import AdamWSpec, NesterovSpec, WhitenedSpec
@@ -41,7 +40,7 @@ REPLICATED_NF2_RATE = 1.13
 
 
 def _new_run(name: str, **sections: object) -> RunSpec:
-    fields = {"name": name, "recipe": LATEST, **msgspec.to_builtins(sections)}
+    fields = {"name": name, **msgspec.to_builtins(sections)}
     return spec_from_fields(fields, origin=f"called {name}")
 
 
@@ -65,8 +64,8 @@ def custom_run(name: str, model: CustomSpec, *, every_steps: int = MERGE_STEPS_M
 
 
 def for_new_run(spec: RunSpec) -> RunSpec:
-    """Return ``spec`` under the latest recipe. It keeps its values, and a switch that it omits stays off."""
-    fields = msgspec.to_builtins(replace(spec, recipe=LATEST))
+    """Return ``spec`` for a new run. It keeps its values, and a switch that it omits stays off."""
+    fields = msgspec.to_builtins(spec)
     fields["train"].pop("continues", None)
     if fields["outer"].get("wire") == "nf2":
         fields["outer"]["wire"] = "nf2z"

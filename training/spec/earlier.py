@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
-from typing import Annotated
+from typing import Annotated, Literal
 
 from msgspec import UNSET, Meta, UnsetType
 
@@ -28,6 +28,8 @@ class EarlierRun(Section, frozen=True):
     """A description of its data."""
     tokens: Tokens
     """The tokens of all its members."""
+    closed: Literal[True] | UnsetType = UNSET
+    """An update closed the run. It may have trained on records that today's rules hold out."""
 
 
 class PrivateRun(Section, frozen=True):

@@ -114,15 +114,15 @@ class LoraSpec(Section, frozen=True):
     less.
     """
     train_tokens: Annotated[tuple[str, ...], Meta(max_length=TRAIN_TOKENS_MAX)] | UnsetType = UNSET
-    """Tokens whose embeddings and rows of the output head are trained too, such as `["<|im_end|>"]`. From recipe 2,
-    the start and end tokens and those of the chat template are added when the run starts, if the base model never
+    """Tokens whose embeddings and rows of the output head are trained too, such as `["<|im_end|>"]`.
+    The start and end tokens and those of the chat template are added when the run starts, if the base model never
     learned them. An empty list turns that off.
     """
     from_adapter: Literal[True] | UnsetType = UNSET
     """The run starts from the peft adapters that its founder passes as `--base DIRECTORY`. `train new` sets it."""
     train_rows: str | UnsetType = UNSET
     """A packed set of further tokens whose embeddings and rows of the output head are trained. For much plain text, the
-    plan fills in its most frequent tokens. Remove the key to keep them frozen. It needs recipe 6 or later.
+    plan fills in its most frequent tokens. Remove the key to keep them frozen.
     """
 
     def __post_init__(self) -> None:
@@ -178,12 +178,10 @@ class HuggingFaceSpec(Section, frozen=True, kw_only=True, tag_field="kind", tag=
     """
     from_scratch: Literal[True] | UnsetType = UNSET
     """Take only the model's config and tokenizer. Each member draws the same random weights from `seed`.
-    It needs recipe 4 or later, and selects the defaults for training from scratch.
+    It selects the defaults for training from scratch.
     """
     size: Annotated[int, Meta(ge=SIZE_MIN, le=SIZE_MAX)] | UnsetType = UNSET
-    """With `from_scratch`, keep only the model's tokenizer, and train a Qwen3 with about this many parameters.
-    It needs recipe 5 or later.
-    """
+    """With `from_scratch`, keep only the model's tokenizer, and train a Qwen3 with about this many parameters."""
     config_from: HubModelName | UnsetType = UNSET
     """Replaces `name` when a run from scratch starts, because the Hub does not have its weights. Do not set it."""
 
@@ -212,6 +210,8 @@ class HuggingFaceSpec(Section, frozen=True, kw_only=True, tag_field="kind", tag=
 
 
 FROZEN_GROUPS_MAX = 64
+UNCHECKED_GROUP = "0" * 16
+"""Stands for a group of frozen parameters whose projection is unknown."""
 
 
 class CustomSpec(Section, frozen=True, kw_only=True, tag_field="kind", tag="custom"):
@@ -228,7 +228,7 @@ class CustomSpec(Section, frozen=True, kw_only=True, tag_field="kind", tag="cust
     frozen: Annotated[
         tuple[Annotated[str, Meta(pattern=r"^[0-9a-f]{16}\Z")], ...], Meta(max_length=FROZEN_GROUPS_MAX)
     ] = ()
-    """Hashes of the frozen parameters, in groups, so that members can check that they have the same ones."""
+    """Projections of the frozen parameters, in groups, so that members can check that they have the same ones."""
     compared: (
         Annotated[
             tuple[Annotated[str, Meta(max_length=256, pattern=r"^[ -<>-~]*=[ -~]+\Z")], ...],

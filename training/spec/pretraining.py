@@ -58,7 +58,7 @@ def is_pretraining(spec: RunSpec) -> bool:
         return bool(spec.lora.train_rows) and spec.measures_forgetting
     trains_all = isinstance(spec.model, HuggingFaceSpec)
     is_continued = trains_all and (spec.adapts_momentum or spec.sends_signs) and not spec.scales_with_weights
-    return spec.is_from_scratch or (is_continued and spec.rules.has_pretraining)
+    return spec.is_from_scratch or is_continued
 
 
 def pretraining_outer(*, is_sharded: bool) -> NesterovSpec:

@@ -23,7 +23,7 @@ RECORDS_MIN = 1000
 
 class PrivacySpec(Section, frozen=True):
     """Differential privacy (docs/PRIVACY.md). Each member trains with DP-SGD on its own records, and a step samples
-    `train.batch` of them on average. It needs `[model.lora]`, records in `--data`, and recipe 6 or later.
+    `train.batch` of them on average. It needs `[model.lora]` and records in `--data`.
     """
 
     epsilon: Annotated[float, Meta(ge=EPSILON_MIN, le=EPSILON_MAX)]

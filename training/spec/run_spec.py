@@ -1,6 +1,6 @@
 """The run spec: cross-section validation, serialization and the run id.
 
-A spec has two forms. Users write TOML; peers fetch canonical CBOR, whose hash is the run id. A spec holds
+A spec has two forms. Users write TOML; homes store and peers fetch canonical CBOR, whose hash is the run id. A spec holds
 neither code nor per-node settings (ports, devices, data paths). Bytes from a peer pass the same checks as a
 local file, but the caller must compare ``run_id`` to verify that they belong to the expected run.
 """
@@ -10,7 +10,7 @@ from __future__ import annotations
 import math
 from functools import cached_property
 from pathlib import Path
-from typing import Annotated, ClassVar, Final
+from typing import Annotated, Any, ClassVar, Final
 
 import msgspec
 import tomli_w
@@ -204,19 +204,11 @@ class RunSpec(Section, frozen=True, dict=True):
 
     @cached_property
     def stored_bytes(self) -> bytes:
-        return cbor.encode(_Versioned(format=FORMAT, spec=self))
+        return cbor.encode(_Versioned(format=FORMAT, spec=msgspec.to_builtins(self)))
 
     @property
     def rules(self) -> RecipeRules:
         return RULES_BY_RECIPE[RECIPE]
-
-    @property
-    def recipe_number(self) -> int:
-        return self.recipe
-
-    @property
-    def combines_branches(self) -> bool:
-        return True
 
     @property
     def large_partitions_max(self) -> int:
@@ -502,10 +494,19 @@ _WIRE_BYTES = {"fp32": 4, "bf16": 2, "int8": 1}
 
 class _Versioned(Section, frozen=True):
     format: int
-    spec: RunSpec
+    spec: dict[str, Any]
+
+
+class ClosedRun(GossamerError):
+    """The run has an earlier recipe, so it can be read but not trained."""
 
 
 def load_run_spec(path: Path) -> RunSpec:
+    return spec_in_file(read_spec_fields(path), path)
+
+
+def read_spec_fields(path: Path) -> Table:
+    """Return the keys of a spec file, which are not checked yet. Raises SpecError."""
     try:
         with path.open("rb") as file:
             data = file.read(FILE_BYTES_MAX + 1)
@@ -521,7 +522,11 @@ def load_run_spec(path: Path) -> RunSpec:
         toml = decode_text(data)
     except UnreadableText as error:
         raise _unusable(str(path), str(error), error.fix) from error
-    spec = parse_run_spec(toml, origin=str(path))
+    return _parse_fields(toml, str(path))
+
+
+def spec_in_file(fields: Table, path: Path) -> RunSpec:
+    spec = spec_from_fields(fields, origin=str(path))
     if spec.is_custom:
         raise needs_program(spec, "cannot be used from a spec file", fix=JOIN_WITH_PROGRAM)
     return spec
@@ -550,22 +555,23 @@ def needs_program(spec: RunSpec, what: str, *, fix: Fix = "") -> SpecError:
 
 def parse_run_spec(toml: str, *, origin: str = "given as text") -> RunSpec:
     """Parse a spec from TOML text. Raises SpecError, which names ``origin`` as the source."""
+    return spec_from_fields(_parse_fields(toml, origin), origin=origin)
+
+
+def _parse_fields(toml: str, origin: str) -> Table:
     if len(toml.encode()) > SPEC_BYTES_MAX:
         raise _too_long(origin)
     try:
-        fields = parse_toml(toml)
+        return parse_toml(toml)
     except UnreadableText as error:
         raise _unusable(origin, str(error), error.fix) from error
-    return spec_from_fields(fields, origin=origin)
 
 
 def spec_from_fields(fields: Table, *, origin: str) -> RunSpec:
     """Return the spec with the keys in ``fields``, and the defaults for the others. Raises SpecError."""
     if isinstance(recipe := fields.get("recipe"), int) and recipe > 0:
         if recipe > RECIPE:
-            raise _too_old(
-                f"the run spec {origin} has recipe = {recipe}, and the latest known recipe is {RECIPE}"
-            )
+            raise _later_recipe(f"the run spec {origin}", recipe)
         fields = fields | {"recipe": RECIPE}
     fields = with_default_kinds(with_defaults(fields, defaults_for(fields)), RunSpec)
     try:
@@ -599,7 +605,7 @@ def check_startable(spec: RunSpec) -> None:
 
 
 def canonical_bytes(spec: RunSpec) -> bytes:
-    """Return the bytes that homes store, and that peers fetch and hash. A decoded spec keeps those that it came from."""
+    """Return what homes store, and what peers fetch and hash. A decoded spec keeps the bytes that it came from."""
     return spec.stored_bytes
 
 
@@ -612,24 +618,49 @@ _SIGNS_OF_A_LATER_VERSION = ("unknown field", "Invalid enum value", "Invalid val
 
 
 def spec_from_bytes(data: bytes) -> RunSpec:
-    """Decode a spec from untrusted canonical bytes. Raises SpecError."""
+    """Decode the spec of a run that can be trained, from untrusted bytes. Raises SpecError or ClosedRun."""
+    fields = stored_fields(data)
+    if not is_current(fields):
+        raise ClosedRun(
+            "this run was founded with an earlier version of Gossamer, and takes no new members",
+            why="its rules have been replaced, so it trains on as a new run",
+            fix="ask a member to update Gossamer, to continue the run, and to send a new invite: gossamer invite",
+        )
+    return spec_with_bytes(RunSpec, fields, data)
+
+
+def is_current(fields: Table) -> bool:
+    """Return whether a stored spec has today's rules. No recipe has changed what one-byte members must agree on."""
+    return fields.get("recipe") == RECIPE or "one_byte" in fields
+
+
+def stored_fields(data: bytes) -> Table:
+    """Return the keys in untrusted canonical bytes, which are not checked yet. Raises SpecError."""
     try:
         versioned = cbor.decode(data, _Versioned, bytes_max=SPEC_BYTES_MAX)
     except MalformedMessage as error:
-        if any(sign in error.what for sign in _SIGNS_OF_A_LATER_VERSION):
-            raise _too_old(f"its spec has a key or a value from a later version ({error.what})") from error
-        raise SpecError(
-            f"these bytes are not a run spec: {error.what}",
-            why="a spec is accepted only in its canonical form",
-            fix="ask another peer, or check that both sides run the same version of gossamer",
-        ) from error
+        raise _not_a_spec(error.what) from error
     if versioned.format != FORMAT:
         raise SpecError(
             f"the run spec has format {versioned.format} but this version reads format {FORMAT}",
             why="the format is part of the run's identity",
             fix="use the version of gossamer that created the run",
         )
+    if isinstance(recipe := versioned.spec.get("recipe"), int) and recipe > RECIPE:
+        raise _later_recipe("its spec", recipe)
     return versioned.spec
+
+
+def spec_with_bytes(kind: type[RunSpec], fields: Table, data: bytes) -> RunSpec:
+    """Return the spec with ``fields``. Its id is the hash of ``data``, which may have other keys. Raises SpecError."""
+    try:
+        spec = msgspec.convert(fields, kind)
+    except msgspec.ValidationError as error:
+        if any(sign in str(error) for sign in _SIGNS_OF_A_LATER_VERSION):
+            raise _too_old(f"its spec has a key or a value from a later version ({error})") from error
+        raise _not_a_spec(str(error)) from error
+    vars(spec)["stored_bytes"] = data
+    return spec
 
 
 def spec_as_toml(spec: RunSpec) -> str:
@@ -638,6 +669,18 @@ def spec_as_toml(spec: RunSpec) -> str:
     if spec.is_custom:
         del fields["data"], fields["optimizer"]  # These are the program's.
     return tomli_w.dumps(fields)
+
+
+def _not_a_spec(reason: str) -> SpecError:
+    return SpecError(
+        f"these bytes are not a run spec: {reason}",
+        why="a spec is accepted only in its canonical form",
+        fix="ask another peer, or check that both sides run the same version of gossamer",
+    )
+
+
+def _later_recipe(what: str, recipe: int) -> SpecError:
+    return _too_old(f"{what} has recipe = {recipe}, and the latest known recipe is {RECIPE}")
 
 
 def _too_old(why: str) -> SpecError:

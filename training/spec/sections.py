@@ -43,7 +43,7 @@ class _TextSpec(Section, frozen=True, kw_only=True, tag_field="source"):
     """The most held-out text that one evaluation reads, in bytes."""
     measure_forgetting: Literal[True] | UnsetType = UNSET
     """The verdict also shows the loss on a small built-in sample of general English text, which is never trained
-    on. It needs a pretrained model and recipe 6 or later.
+    on. It needs a pretrained model.
     """
 
 
@@ -55,15 +55,15 @@ class _OwnDataSpec(_TextSpec, frozen=True, kw_only=True):
     reader: Literal[2] = 2
     """It has only this value, which is part of every run id."""
     held_out_share: Annotated[float, Meta(ge=0, le=HELD_OUT_SHARE_MAX)] | UnsetType = UNSET
-    """The share of a member's data that is held out unless it has validation files; 0.1 if omitted. With
-    recipe 2 or later, `held_out_bytes` limits it. With 0, everything is trained on.
+    """The share of a member's data that is held out unless it has validation files; 0.1 if omitted.
+    `held_out_bytes` limits it. With 0, everything is trained on.
     """
     shared: SharedDataSpec | UnsetType = UNSET
     """Without this section, each member passes its own `--data`, which never leaves its machine."""
     mixed: (
         Annotated[tuple[MixedSourceSpec, ...], Meta(min_length=1, max_length=SOURCES_MAX - 1)] | UnsetType
     ) = UNSET
-    """The sources that `--mix` adds to `data.shared`. They may not set `epochs`, and need recipe 4 or later."""
+    """The sources that `--mix` adds to `data.shared`. They may not set `epochs`."""
 
 
 class TextDataSpec(_OwnDataSpec, frozen=True, kw_only=True, tag="text"):
@@ -113,7 +113,7 @@ class AdamWSpec(Section, frozen=True, kw_only=True, tag_field="kind", tag="adamw
     min_rate_fraction: Fraction = 0.1
     """Final learning rate, as a fraction of the peak. 1 disables the decay."""
     decay_share: DecayShare | UnsetType = UNSET
-    """From recipe 5, hold the peak rate, and let it fall linearly during this last share of the steps after the
+    """Hold the peak rate, and let it fall linearly during this last share of the steps after the
     warm-up. If it is not set, the rate follows a cosine.
     """
     scale_with_weights: bool | UnsetType = UNSET
@@ -145,7 +145,7 @@ class MuonSpec(Section, frozen=True, kw_only=True, tag_field="kind", tag="muon")
     learning_rate: LearningRate = 0.02
     """Peak learning rate of the weight matrices."""
     adamw_learning_rate: LearningRate = 3e-3
-    """Peak learning rate of the parameters that AdamW trains: embeddings, biases, norms and, from recipe 4, the
+    """Peak learning rate of the parameters that AdamW trains: embeddings, biases, norms and the
     output head of a Hugging Face model.
     """
     warmup_steps: Steps = 20
@@ -163,14 +163,14 @@ class MuonSpec(Section, frozen=True, kw_only=True, tag_field="kind", tag="muon")
     min_rate_fraction: Fraction = 0.1
     """Final learning rate, as a fraction of the peak. 1 disables the decay."""
     decay_share: DecayShare | UnsetType = UNSET
-    """From recipe 5, hold the peak rate, and let it fall linearly during this last share of the steps after the
+    """Hold the peak rate, and let it fall linearly during this last share of the steps after the
     warm-up. If it is not set, the rate follows a cosine.
     """
 
 
 class WhitenedSpec(Section, frozen=True, kw_only=True, tag_field="kind", tag="whitened"):
     """Whitened gradients for LoRA adapters, and AdamW for `model.lora.train_tokens`, with linear warm-up and linear
-    decay. It needs recipe 3 or later. At rank 16, its state is 2.5 times AdamW's.
+    decay. At rank 16, its state is 2.5 times AdamW's.
     """
 
     learning_rate: LearningRate = 2e-4
@@ -242,8 +242,8 @@ class TrainSpec(Section, frozen=True):
     independently.
     """
     slowdown_max: Annotated[int, Meta(ge=1, le=SLOWDOWN_MAX)] | UnsetType = UNSET
-    """From recipe 2 on, an adaptive run waits for a member with data of its own, unless the rest of the run would take
-    more than this many times as long. If omitted, it is 10 (100 in recipe 2), or 4 with `merge.newcomers`. With 1, it
+    """An adaptive run waits for a member with data of its own, unless the rest of the run would take
+    more than this many times as long. If omitted, it is 10, or 4 with `merge.newcomers`. With 1, it
     never waits.
     """
     continues: Annotated[tuple[RunId, ...], Meta(min_length=1, max_length=CONTINUED_RUNS_MAX)] | UnsetType = (
@@ -265,7 +265,7 @@ class ExchangeSpec(Section, frozen=True):
 
     every_steps: Annotated[int, Meta(ge=1, le=1_000_000)] = 5
     """Inner steps between exchanges, or between merges under the `every` and `early-dense` presets (H in DiLoCo).
-    Under `adaptive`, it is the shortest interval between merges, and from recipe 3 the default grows with
+    Under `adaptive`, it is the shortest interval between merges, and the default grows with
     `train.steps`.
     """
     fragments: Annotated[int, Meta(ge=1, le=128)] = 1
@@ -326,7 +326,7 @@ class ScheduleSpec(Section, frozen=True):
     traffic_bytes_max: Annotated[int, Meta(ge=TRAFFIC_BYTES_MIN, le=TRAFFIC_BYTES_MAX)] | UnsetType = UNSET
     """The run's traffic budget: the bytes that a member may send and receive together in any 30 days, including its
     first download. Merges become less frequent to stay within it. `train new` sets 400 GB, or the value of
-    `--traffic`. It needs `preset = "adaptive"` and recipe 6 or later.
+    `--traffic`. It needs `preset = "adaptive"`.
     """
 
     def __post_init__(self) -> None:
@@ -384,7 +384,7 @@ class NesterovSpec(Section, frozen=True, kw_only=True, tag_field="kind", tag="ne
     their set values.
     """
     wire: UpdateWire = "e3m0"
-    """The codec for pseudo-gradients (docs/ALGORITHMS.md). `nf2z` takes 2 bits per value, and `sign` (from recipe 5)
+    """The codec for pseudo-gradients (docs/ALGORITHMS.md). `nf2z` takes 2 bits per value, and `sign`
     takes 1. `top64` is experimental and not recommended.
     """
     streaming: bool = False
@@ -392,12 +392,12 @@ class NesterovSpec(Section, frozen=True, kw_only=True, tag_field="kind", tag="ne
     so transfers are smaller. Requires `exchange.fragments` of 2 or more.
     """
     shards: Annotated[int, Meta(ge=2, le=16)] | UnsetType = UNSET
-    """From recipe 5, divide the model into this many shards, and merge one at a time, so that each merge arrives
+    """Divide the model into this many shards, and merge one at a time, so that each merge arrives
     sooner. Unlike `streaming`, it works with any model.
     """
     variance_correction: bool | Literal["momentum"] | UnsetType = UNSET
     """Restore the length that a step loses in averaging. `true` rescales each tensor, which suits fine-tuning and
-    `wire = "sign"`, but can otherwise overshoot. `"momentum"` (from recipe 3) adapts the outer momentum instead.
+    `wire = "sign"`, but can otherwise overshoot. `"momentum"` adapts the outer momentum instead.
     """
     scale_with_swarm: bool | UnsetType = UNSET
     """Adapt the inner learning rate and both momenta to the number of contributors and the merge interval. Set

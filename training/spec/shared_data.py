@@ -12,7 +12,6 @@ from gossamer.training.spec.models import Section
 
 SHARED_BYTES_MAX = 4 << 40
 """Limit on the files of a run's shared data, and of any data set that is streamed from the Hub."""
-RECIPE_2_BYTES_MAX = 16 << 30
 
 LISTING_BYTES_MAX = 8 << 20
 SOURCES_MAX, LABEL_CHARACTERS_MAX = 8, 64
@@ -49,14 +48,14 @@ class SharedDataSpec(Section, frozen=True, kw_only=True):
     slice: Annotated[str, Meta(pattern=r"^\[[0-9.%:-]{1,30}\]\Z")] | UnsetType = UNSET
     """The part of a streamed split to train on, such as `[:10%]`."""
     streamed: bool | UnsetType = UNSET
-    """Each member downloads only the parts that it reads, from the Hub. This needs recipe 3 or later."""
+    """Each member downloads only the parts that it reads, from the Hub."""
     epochs: Annotated[float, Meta(gt=0, le=1e9)] | UnsetType = UNSET
     """The run ends before `train.steps` once its members together have read the data this many times, and the
     learning rate decays accordingly. If omitted, each additional member adds epochs.
     """
     swarm_epochs_max: Annotated[float, Meta(gt=0, le=1e9)] | UnsetType = UNSET
     """A swarm reads more than `epochs` to reach one machine's loss, but at most this many epochs. If omitted,
-    `epochs` holds for any number of members. This needs recipe 4 or later.
+    `epochs` holds for any number of members.
     """
     size_bytes: Annotated[int, Meta(ge=1, le=SHARED_BYTES_MAX)]
     """The size of the shared records, which a member stores, or of the streamed files."""
@@ -77,10 +76,6 @@ class SharedDataSpec(Section, frozen=True, kw_only=True):
     def epochs_max(self) -> float | None:
         """The most that any number of members read."""
         return max(self.epochs, self.swarm_epochs_max or 0.0) if self.epochs else None
-
-    @property
-    def is_large(self) -> bool:
-        return self.streamed is not UNSET or self.size_bytes > RECIPE_2_BYTES_MAX
 
     def __post_init__(self) -> None:
         if (self.name is UNSET) != (self.revision is UNSET):

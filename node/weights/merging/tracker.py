@@ -14,7 +14,6 @@ from typing import Any
 import structlog
 import torch
 import trio
-from msgspec import UNSET
 from msgspec.structs import replace
 
 from gossamer.common.errors import GossamerError
@@ -263,7 +262,7 @@ class MergeTracker:
         """Save the report of the merge ``head``, on which a durable checkpoint is based."""
         is_reported = self.last is not None and self.last.record == head.hex()
         if is_reported and not (self._is_saved and self._is_saved_merge(head)):
-            await self._save(last_merge=self.last, tokens_at_last_merge=UNSET, tokens_by_shard=UNSET)
+            await self._save(last_merge=self.last)
 
     def _is_saved_merge(self, record_hash: bytes) -> bool:
         """Return whether this merge is the saved one: it was reported, and a checkpoint is based on it."""

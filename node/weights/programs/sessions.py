@@ -180,7 +180,7 @@ class ProgramSessions:
             await self._attach(program, self._host.progress.based_on)
         log.info("a program has attached", device=program.device)
         self._set_phase(Phase.STARTING)
-        if self._merger.head_record is None and program.may_found:
+        if self._merger.head_record is None and (program.may_found or trainer.step):
             await self._found_run(program)
         await self._catch_up(program)
         # Members that wait for each other start at the same step, whichever is released first.
@@ -206,8 +206,9 @@ class ProgramSessions:
         return entry_step(self._node.spec, self._trainer.step, recorded, beats, program.length)
 
     async def _found_run(self, program: Program) -> None:
-        """Make the program's weights the first merge."""
-        await trio.to_thread.run_sync(self._trainer.keep_trainers_weights)
+        """Make the program's weights the first merge, unless this member has brought its own from a closed run."""
+        if not self._trainer.step:
+            await trio.to_thread.run_sync(self._trainer.keep_trainers_weights)
         if failure := await self._flush(program):
             raise failure
 

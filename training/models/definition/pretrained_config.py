@@ -117,11 +117,6 @@ def without_quantization(fields: dict[str, Any]) -> dict[str, Any]:
     }
 
 
-def without_float_tags(config: str) -> str:
-    """Return a canonical config as earlier releases wrote it, with empty objects for infinite values."""
-    return as_json(json.loads(config, object_hook=lambda value: {} if _is_float_tag(value) else value))
-
-
 def unusable(what: str, reason: str, *, fix: Fix = SAVE_AGAIN) -> PretrainedError:
     return PretrainedError(
         f"cannot use {what}: {reason}",
