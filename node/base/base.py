@@ -180,7 +180,7 @@ async def _based_on_adapter(spec: RunSpec, model: HuggingFaceSpec, folder: Path)
         model, _ = await model_from_hub(
             spec, msgspec.structs.replace(model, name=adapter.base, revision=revision)
         )
-    spec = await _based_on_model(spec, model, folder, lambda _: False)
+    spec = await _based_on_model(spec, model, folder)
     ref, _ = await manifest_of(await trio.to_thread.run_sync(pack_adapter, folder, spec))
     return _validated(msgspec.structs.replace(spec, init="shared", start=ref.root.hex()), folder)
 

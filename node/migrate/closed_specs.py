@@ -49,7 +49,7 @@ def without_split_recipe(fields: Table) -> Table:
 
 
 def for_replay(spec: RunSpec) -> RunSpec:
-    """Return a spec whose outer steps are those that ``spec`` took. Recipe 1 left all newcomers out of their scaling."""
+    """Return a spec whose outer steps are those that ``spec`` took. In recipe 1, no newcomer scaled them."""
     if spec.recipe == FIRST and spec.merge.newcomers:
         return replace(spec, merge=replace(spec.merge, newcomers="light"))
     return spec

@@ -39,7 +39,7 @@ async def continue_run(
 ) -> RunSpec:
     """Return ``spec``, changed to start from the weights of ``run`` in ``home``, and to ``learning_rate`` if given.
 
-    The weights are stored in ``folder``. The caller must hold the home's lock. Raises GossamerError if there are no weights.
+    The weights are stored in ``folder``. The caller must hold the home's lock. Raises GossamerError.
     """
     model, layout = await stored_model(home, run, run.spec)
     if spec.one_byte and spec.lora:

@@ -35,8 +35,8 @@ gossamer train new run.toml       # writes a commented spec with recommended val
 gossamer config check run.toml    # validates it
 ```
 
-Begin a handwritten spec with `recipe = 6`. The **Default** columns give the value of an omitted key in a LoRA fine-tune,
-and then any exceptions: for a *full* fine-tune, and for the built-in *GPT* and *MLP*. If you set the GPT's
+Begin a handwritten spec with `recipe = 6`. The **Default** columns give the value of an omitted key in a LoRA
+fine-tune, and then any exceptions: for a *full* fine-tune, and for the built-in *GPT* and *MLP*. If you set the GPT's
 `outer.variance_correction` to a boolean, `outer.momentum` defaults to 0.6 and `outer.warmup` to 0.3. `gossamer.Swarm`
 uses the GPT's `schedule`, `merge` and `outer`, but without `outer.scale_with_swarm`.
 [ALGORITHMS.md](ALGORITHMS.md) explains the defaults, and [RESEARCH.md](RESEARCH.md#other-methods) the alternatives.

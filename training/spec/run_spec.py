@@ -1,7 +1,7 @@
 """The run spec: cross-section validation, serialization and the run id.
 
-A spec has two forms. Users write TOML; homes store and peers fetch canonical CBOR, whose hash is the run id. A spec holds
-neither code nor per-node settings (ports, devices, data paths). Bytes from a peer pass the same checks as a
+A spec has two forms. Users write TOML; homes store and peers fetch canonical CBOR, whose hash is the run id.
+It holds neither code nor per-node settings (ports, devices, data paths). Bytes from a peer pass the same checks as a
 local file, but the caller must compare ``run_id`` to verify that they belong to the expected run.
 """
 
