@@ -1,4 +1,4 @@
-"""Members of a run may have different releases, so a recipe's merges must keep their exact bytes.
+"""Members of a run may have different releases, so its merges must keep their exact bytes.
 
 The inputs are integers from a hash, times powers of two. The digests cover only what members compare with each other,
 which is the same on every CPU, with and without the C kernels.
@@ -6,7 +6,6 @@ which is the same on every CPU, with and without the C kernels.
 
 import hashlib
 from collections.abc import Callable, Iterator, Sequence
-from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
@@ -39,38 +38,25 @@ from gossamer.training import kernels
 from gossamer.training.layout import ParameterLayout
 from gossamer.training.outer.state import ModelOuterState, OuterState, decode_state
 from gossamer.training.spec.defaults import for_strangers
-from gossamer.training.spec.recipe_rules import RULES_BY_RECIPE
-from gossamer.training.spec.run_spec import RunSpec, load_run_spec, parse_run_spec
+from gossamer.training.spec.run_spec import RunSpec, parse_run_spec
 from gossamer.training.spec.tensor_table import TensorEntry
 from tests.gossip.merge.world import peer_named
 from tests.gossip.world import MemoryDisk
 
 DIGESTS = {
-    (1, "fine-tune"): "8d6eb7fdee65930839f3b17ebfc2691d",
-    (1, "public"): "01551cfa048c4b876901ba7842f04ba8",
-    (1, "gpt"): "9918e909462ebfc556aabeaed425b08e",
-    (2, "fine-tune"): "a48457a1952460020e3cdc62eb1e6967",
-    (2, "public"): "e40c6df1a4c048777bc5d87d6968f303",
-    (2, "gpt"): "db93d834e7172fdbc1a2de08d7435ef3",
-    (3, "fine-tune"): "a48457a1952460020e3cdc62eb1e6967",
-    (3, "public"): "e40c6df1a4c048777bc5d87d6968f303",
-    (3, "gpt"): "086142d57bab4570a43b01f433294905",
-    (4, "fine-tune"): "20da7c2af6215633c97f776525d3bcb0",
-    (4, "public"): "d7ba3b0aa512930e983173711e70d1ea",
-    (4, "gpt"): "bf9a89b92a16e0ba9ee5fe5ad80f9b1f",
-    (4, "pretraining"): "bf9a89b92a16e0ba9ee5fe5ad80f9b1f",
-    (5, "fine-tune"): "20da7c2af6215633c97f776525d3bcb0",
-    (5, "public"): "d7ba3b0aa512930e983173711e70d1ea",
-    (5, "gpt"): "bf9a89b92a16e0ba9ee5fe5ad80f9b1f",
-    (5, "pretraining"): "bf9a89b92a16e0ba9ee5fe5ad80f9b1f",
-    (5, "sharded"): "48e02417f19016a750b104088c1c44e9",
-    (6, "fine-tune"): "20da7c2af6215633c97f776525d3bcb0",
-    (6, "public"): "d7ba3b0aa512930e983173711e70d1ea",
-    (6, "gpt"): "bf9a89b92a16e0ba9ee5fe5ad80f9b1f",
-    (6, "pretraining"): "bf9a89b92a16e0ba9ee5fe5ad80f9b1f",
-    (6, "sharded"): "93bcdd4b619ced9c815466723daa7866",
+    "fine-tune": "20da7c2af6215633c97f776525d3bcb0",
+    "public": "d7ba3b0aa512930e983173711e70d1ea",
+    "gpt": "bf9a89b92a16e0ba9ee5fe5ad80f9b1f",
+    "pretraining": "bf9a89b92a16e0ba9ee5fe5ad80f9b1f",
+    "sharded": "93bcdd4b619ced9c815466723daa7866",
+    "light newcomers": "3babf8fe575ea7593b2ef78316714c80",
+    "earned and uncorrected": "fe7a6d92a6a7809b7d23431a79f2c121",
+    "uncorrected": "dcb84e4d4fcb56ea170ab5d4ca69afdb",
+    "not robust": "086142d57bab4570a43b01f433294905",
+    "corrected norms": "93e5172d31a5388c3cc379ab820c174e",
+    "scaled momentum": "db93d834e7172fdbc1a2de08d7435ef3",
 }
-"""By recipe and kind of run. Version 0.5.0 computed those of recipes 1 to 5, which must never change."""
+"""By kind of run, as version 0.6.0 computes them."""
 
 ADAPTERS = 'model.kind = "huggingface"\n[model.lora]'
 FROM_SCRATCH = 'model.kind = "huggingface"\nmodel.from_scratch = true'
@@ -80,9 +66,13 @@ KEYS_BY_KIND = {
     "gpt": "",
     "pretraining": FROM_SCRATCH,
     "sharded": FROM_SCRATCH + '\nouter = { kind = "nesterov", shards = 4 }',
+    "light newcomers": 'merge.newcomers = "light"\n' + ADAPTERS,
+    "earned and uncorrected": 'merge.newcomers = "earned"\nouter.variance_correction = false',
+    "uncorrected": "outer.variance_correction = false",
+    "not robust": "merge.robust = false",
+    "corrected norms": "outer.variance_correction = true",
+    "scaled momentum": "merge.robust = false\n[outer]\nvariance_correction = true\nscale_with_swarm = true",
 }
-FILES_BY_KIND = {"fine-tune": "lora.toml", "public": "public.toml", "gpt": "scratch.toml"}
-"""Recipe 1 has no defaults, so its runs use the specs that version 0.1.0 generated."""
 
 LAYOUT = ParameterLayout.of_table(
     [
@@ -121,10 +111,8 @@ PEERS = {name: peer_named(number) for number, name in enumerate(MEMBERS)}
 ROSTER = [PEERS[name] for name, member in MEMBERS.items() if member.has_vote]
 
 
-def spec_of(recipe: int, kind: str) -> RunSpec:
-    if recipe == 1:
-        return load_run_spec(Path(__file__).with_name("specs") / FILES_BY_KIND[kind])
-    spec = parse_run_spec(f'name = "run"\nrecipe = {recipe}\n{KEYS_BY_KIND[kind]}')
+def spec_of(kind: str) -> RunSpec:
+    spec = parse_run_spec(f'name = "run"\n{KEYS_BY_KIND[kind]}')
     return for_strangers(spec) if kind == "public" else spec
 
 
@@ -239,7 +227,7 @@ class Merges:
             review=Review(
                 verdicts=[], signatures=[], standings=self.standings, rollback_height=0, restores=0
             ),
-            dispersion=verdicts[0].dispersion or UNSET,
+            dispersion=(verdicts[0].dispersion or UNSET) if verdicts else UNSET,
         )
 
     async def _adopt(self, record: MergeRecord, results: list[PartitionResult]) -> None:
@@ -253,8 +241,8 @@ class Merges:
         self.values.settle(record)
 
 
-async def digest_of(recipe: int, kind: str) -> str:
-    merges = Merges(spec_of(recipe, kind))
+async def digest_of(kind: str) -> str:
+    merges = Merges(spec_of(kind))
     digest = hashlib.sha256()
     for moved, precision in merges.schedule():
         for data in await merges.merge(moved, precision):
@@ -262,19 +250,15 @@ async def digest_of(recipe: int, kind: str) -> str:
     return digest.hexdigest()[:32]
 
 
-@pytest.mark.parametrize(("recipe", "kind"), DIGESTS)
-async def test_merges_keep_their_bytes(recipe: int, kind: str) -> None:
-    assert await digest_of(recipe, kind) == DIGESTS[recipe, kind]
+@pytest.mark.parametrize("kind", DIGESTS)
+async def test_merges_keep_their_bytes(kind: str) -> None:
+    assert await digest_of(kind) == DIGESTS[kind]
 
 
 @pytest.mark.sweep
-@pytest.mark.parametrize(("recipe", "kind"), DIGESTS)
+@pytest.mark.parametrize("kind", DIGESTS)
 async def test_a_member_without_kernels_computes_the_same_bytes(
-    recipe: int, kind: str, monkeypatch: pytest.MonkeyPatch
+    kind: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(kernels, "_library", None)
-    assert await digest_of(recipe, kind) == DIGESTS[recipe, kind]
-
-
-def test_every_recipe_is_pinned() -> None:
-    assert {recipe for recipe, _ in DIGESTS} == set(RULES_BY_RECIPE)
+    assert await digest_of(kind) == DIGESTS[kind]

@@ -14,7 +14,6 @@ from gossamer.loop.logged import LoggedValues
 from gossamer.loop.ranks import Order, Ranks
 from gossamer.loop.sampler import SwarmSampler
 from gossamer.loop.weights import ModelWeights
-from gossamer.training.spec.recipe_rules import LATEST, rules_of
 
 
 class Model(nn.Module):
@@ -107,21 +106,20 @@ def test_modules_in_another_order_are_the_same_model():
     torch.testing.assert_close(second.state_dict(), first.state_dict(), rtol=0, atol=0)
 
 
-def fingerprints(model, recipe=LATEST):
-    return FrozenFingerprints(find_tensors(model, ()).frozen, rules_of(recipe))
+def fingerprints(model):
+    return FrozenFingerprints(find_tensors(model, ()).frozen)
 
 
-@pytest.mark.parametrize("recipe", [1, LATEST])
-def test_frozen_weights_agree_across_precisions_and_a_difference_is_named(recipe):
+def test_frozen_weights_agree_across_precisions_and_a_difference_is_named():
     model = Model()
-    theirs = fingerprints(model, recipe).digests
-    fingerprints(copy.deepcopy(model).bfloat16(), recipe).check(theirs, "ours", excused=())
+    theirs = fingerprints(model).digests
+    fingerprints(copy.deepcopy(model).bfloat16()).check(theirs, "ours", excused=())
     model.base.weight[0, 0] += 1
     with pytest.raises(ModelError, match=r"first difference is in base\.weight$"):
-        fingerprints(model, recipe).check(theirs, "ours", excused=["base.bias"])
-    fingerprints(model, recipe).check(theirs, "ours", excused=["base.weight"])
+        fingerprints(model).check(theirs, "ours", excused=["base.bias"])
+    fingerprints(model).check(theirs, "ours", excused=["base.weight"])
     with pytest.raises(ModelError, match="different number"):
-        FrozenFingerprints([], rules_of(recipe)).check(theirs, "ours", excused=())
+        FrozenFingerprints([]).check(theirs, "ours", excused=())
 
 
 @pytest.mark.parametrize("stored_as", [torch.float32, torch.bfloat16, torch.float16])
@@ -251,7 +249,7 @@ def test_logged_values_are_averaged_until_they_are_taken():
         logged.add("\x1b[2J", 1)
 
 
-def test_a_new_run_merges_the_loss_and_no_target_network_and_an_older_run_keeps_its_tensors():
+def test_a_new_run_merges_the_loss_and_no_target_network_and_an_existing_run_keeps_its_tensors():
     online, scale = nn.Linear(4, 4), torch.ones(1, requires_grad=True)
     nn.init.zeros_(online.bias)
     model = nn.ModuleDict({"online": online, "target": copy.deepcopy(online), "later": nn.Linear(4, 4)})

@@ -136,13 +136,6 @@ async def test_concurrent_fetches_use_one_stream_at_a_time(autojump_clock: trio.
         assert most_open == 1
 
 
-async def test_fetch_falls_back_to_chunks_without_range_support(autojump_clock: trio.abc.Clock) -> None:
-    ref, _ = await manifest_of(SMALL)
-    async with limited_world(cut_after=1 << 30) as seeker:
-        del seeker.network.hosts[HOLDER].protocols._handlers[RANGE_PROTOCOL]
-        assert await seeker.fetcher.fetch(ref, [HOLDER], timeout_s=60) == SMALL
-
-
 async def test_fetch_switches_to_an_unlimited_connection(autojump_clock: trio.abc.Clock) -> None:
     ref, _ = await manifest_of(LARGE)
     async with limited_world(cut_after=1 << 30) as seeker, trio.open_nursery() as nursery:

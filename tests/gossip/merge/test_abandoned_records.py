@@ -11,7 +11,7 @@ from gossamer.common import cbor
 from gossamer.common.errors import CallRefused
 from gossamer.gossip.merge.messages import Ballot, MergeAccept, MergeCall, MergeRecord
 from gossamer.gossip.merge.paxos.acceptor import AcceptorState
-from gossamer.gossip.merge.rules.record import record_hash
+from gossamer.gossip.merge.rules.record import next_work, record_hash
 from gossamer.p2p.transport import PeerId
 from tests.gossip.merge.world import LIMITS, PERIOD_S, World, open_world, peer_named, proposer_of
 
@@ -126,7 +126,7 @@ async def test_returning_member_without_the_old_record_adopts_the_new_one(surviv
 async def test_returning_member_that_committed_the_old_record_is_a_fork(
     merges_alone, old_wins, autojump_clock
 ):
-    """The old record has two participants and each solo merge has one. The larger total wins."""
+    """The old record has the survivor's first contribution too, so only later merges make its branch a rival."""
     async with open_world(2) as world:
         survivor = 1 - proposer_of(world)
         old = await die_after_commit(world, survivor)
@@ -137,8 +137,13 @@ async def test_returning_member_that_committed_the_old_record_is_a_fork(
         alone = world[survivor].merger.head
         await world.start(1 - survivor)
         with trio.fail_after(MERGE_S):
-            while {member.merger.head for member in world.up} != {old if old_wins else alone}:
+            while len({member.merger.head for member in world.up}) > 1:
                 await trio.sleep(0.1)
+        record = world[0].merger.head_record.record
+        if old_wins:
+            assert world[0].merger.head == old
+        else:
+            assert {record.parent, record.combines.branch.record} == {old, alone}
         point = merges_alone + 1
         world.due(point)
         with trio.fail_after(MERGE_S):
@@ -222,6 +227,7 @@ async def test_decidable_record_cannot_be_replaced(roster, autojump_clock):
             roster=entries,
             contributors=contributors,
             participants_total=len(contributors),
+            work=next_work(world[0].merger.chain.current_round, contributors, world.rules),
         )
         accept = MergeAccept(ballot=ballot, record=other, holders=[], disputed=[], timeout_s=1.0)
         with pytest.raises(CallRefused) as refused:
@@ -257,7 +263,7 @@ async def test_the_point_of_a_promise_outlasts_a_restart(autojump_clock):
         assert len(world[other].merger.head_record.acknowledgements) == 2
 
 
-def test_a_promise_that_an_earlier_version_stored_has_no_point():
+def test_a_stored_state_without_a_point_has_agreed_to_none():
     stored = {"t": "AcceptorState", "parent": bytes(32), "promised": None, "accepted": None}
     state = cbor.decode(cbor2.dumps(stored, canonical=True), AcceptorState, bytes_max=100)
     assert state.agreed_point == 0
@@ -265,7 +271,7 @@ def test_a_promise_that_an_earlier_version_stored_has_no_point():
 
 @pytest.mark.system
 async def test_a_record_that_needs_a_stranded_voter_is_abandoned(autojump_clock):
-    async with open_world(5) as world:
+    async with open_world(5, among_strangers=True) as world:
         world.due(1)
         await world.committed(1, within_s=5)
         world.crash(4)

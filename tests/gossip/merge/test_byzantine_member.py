@@ -25,7 +25,9 @@ from gossamer.gossip.merge.messages import (
 )
 from gossamer.gossip.merge.rules.record import (
     MergeRound,
+    next_left_out,
     next_roster,
+    next_work,
     record_hash,
     sign_acknowledgement,
     sign_contribution,
@@ -43,19 +45,21 @@ def own_record(liar: Member, ballot: Ballot) -> MergeRecord:
     round_: MergeRound = liar.merger.chain.current_round
     inputs = [liar.numbers.keep(666) for _ in range(PARTITIONS)]
     bare = Contribution(peer=liar.peer, weight=1, moved=list(range(PARTITIONS)), inputs=inputs)
+    contributors = [sign_contribution(CheapSigner(liar.peer), round_, bare)]
     return MergeRecord(
         run=round_.run,
         parent=round_.parent,
         height=round_.height,
         point=round_.point,
         ballot=ballot,
-        contributors=[sign_contribution(CheapSigner(liar.peer), round_, bare)],
+        contributors=contributors,
         results=inputs,
         moved=bare.moved,
         updates=[],
         roster=next_roster(round_, [liar.peer]),
         absent=[],
         participants_total=round_.participants_total + 1,
+        work=next_work(round_, contributors, liar.world.rules),
     )
 
 
@@ -70,10 +74,11 @@ async def begin(world: World) -> tuple[Member, list[Member]]:
 
 async def check_merged(world: World, honest: list[Member]) -> None:
     """Check that the next merge commits in time and that no honest member was reported."""
+    height = honest[0].merger.head_height + 1
     world.due(2)
     with trio.fail_after(60):
         for member in honest:
-            await wait_adopted(member.merger, 2)
+            await wait_adopted(member.merger, height)
     assert len({member.merger.head for member in honest}) == 1
     assert len(honest[0].merger.head_record.record.contributors) >= len(honest)
     blamed = {peer for member in world.up for peer, _ in member.offences}
@@ -111,10 +116,12 @@ async def test_false_acceptance_with_a_future_ballot_gets_no_proposer_banned(aut
 
 async def test_record_decided_by_one_member_alone_is_not_adopted(autojump_clock):
     """The liar lists all other members as absent, so that its own vote is a quorum."""
-    async with open_world(5) as world:
+    async with open_world(5, among_strangers=True) as world:
         liar, honest = await begin(world)
         ballot = Ballot(attempt=0, proposer=liar.peer)
         record = replace(own_record(liar, ballot), absent=[member.peer for member in honest])
+        record = replace(record, left_out=next_left_out(record, liar.merger.chain.current_round))
+        results = liar.merger.head_record.record.results
         acknowledgement = sign_acknowledgement(CheapSigner(liar.peer), record, ballot)
         committed = CommittedRecord(record=record, ballot=ballot, acknowledgements=[acknowledgement])
         await liar.merger.extend([committed])  # Its heartbeats now advertise the record.
@@ -128,9 +135,9 @@ async def test_record_decided_by_one_member_alone_is_not_adopted(autojump_clock)
                 timeout_s=5,
             )
         await trio.sleep(30)
-        assert {member.merger.head_height for member in honest} == {1}
+        assert all(member.merger.head_record.record.results == results for member in honest)
         await check_merged(world, honest)
-        assert record_hash(record) not in {member.merger.head for member in honest}
+        assert not any(member.merger.chain.holds(record_hash(record)) for member in honest)
 
 
 async def test_one_member_cannot_use_up_the_schedule(autojump_clock):

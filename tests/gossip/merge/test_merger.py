@@ -221,7 +221,7 @@ async def test_minority_waits_and_reports_while_the_majority_continues(autojump_
         assert {world[n].merger.problem for n in (0, 1)} == {""}
 
 
-async def test_larger_branch_wins_after_a_long_network_split(autojump_clock):
+async def test_the_majority_combines_the_branches_after_a_long_network_split(autojump_clock):
     async with open_world(5) as world:
         world.due(1)
         await world.committed(1, within_s=5)
@@ -236,13 +236,15 @@ async def test_larger_branch_wins_after_a_long_network_split(autojump_clock):
         with trio.fail_after(10):
             while len({member.merger.head for member in world.up}) > 1:
                 await trio.sleep(0.1)
-        assert world[0].merger.head == record_hash(majority.record)
+        combination = world[0].merger.head_record.record
+        assert combination.parent == record_hash(majority.record)
+        assert combination.combines.branch.record == record_hash(minority.record)
         world.due(3)
-        await world.committed(3, within_s=10)
+        await world.committed(4, within_s=10)
         world.check_agreement()
         record = world[0].merger.head_record.record
         assert len(record.contributors) == 5
-        assert record.participants_total == 5 + 3 + 5
+        assert record.participants_total == 5 + 3 + 1 + 5
         assert not any(member.offences for member in world.up)
 
 

@@ -11,6 +11,7 @@ import errno
 import random
 from collections import Counter
 from collections.abc import AsyncIterator, Callable, Sequence
+from types import SimpleNamespace
 
 import trio
 from blake3 import blake3
@@ -24,6 +25,7 @@ from gossamer.gossip.merge.history.rivals import Rivals
 from gossamer.gossip.merge.host import InputRefused, ResultRefused
 from gossamer.gossip.merge.merger import Merger
 from gossamer.gossip.merge.messages import (
+    BranchHead,
     CommittedRecord,
     Contribution,
     MergeRecord,
@@ -175,6 +177,22 @@ class IntegerHost:
     def former_voters(self):
         return ()
 
+    def believes(self, branch: BranchHead, followers) -> bool:
+        return not self.member.world.rules.distrusts_branches
+
+    async def obtain(self, results: Sequence[BlobRef], partition: int, holders: Sequence[PeerId]) -> None:
+        await self.fetch(results[partition], holders, 0.0, volatile=False)
+
+    async def compare(self, branch: BranchHead, weights: tuple[int, int]) -> str:
+        return "both"
+
+    async def average(self, parent: bytes, branch: BranchHead, weights: tuple[int, int]) -> list[BlobRef]:
+        own = self.member.merger.chain.round_after(parent).results
+        return [
+            self.keep(weights[0] * self.value(ours) + weights[1] * self.value(theirs))
+            for ours, theirs in zip(own, branch.results, strict=True)
+        ]
+
     def keep(self, value: int) -> BlobRef:
         """Store one integer."""
         if self.full:
@@ -189,6 +207,20 @@ class IntegerHost:
         return int.from_bytes(self.member.blobs[ref.root], "big")
 
 
+class ConnectedMembers(MemberTable):
+    """Answers for connected peers, as if their heartbeats had just arrived."""
+
+    def __init__(self, member: Member) -> None:
+        super().__init__(local=member.peer)
+        self.member = member
+
+    def get(self, peer: PeerId, now_s: float):
+        if peer not in self.member.host.peers():
+            return None
+        heartbeat = SimpleNamespace(head=self.member.world.members[peer].merger.head)
+        return SimpleNamespace(state="alive", heartbeat=heartbeat, overdue=False)
+
+
 class Neighbours(Swarm):
     """A member's view of the swarm: connected peers are alive, and their heads are known."""
 
@@ -199,7 +231,7 @@ class Neighbours(Swarm):
             signer=signer,
             run=RUN,
             reputation=PeerReputation(),
-            members=MemberTable(local=member.peer),
+            members=ConnectedMembers(member),
             limits=member.world.limits,
             rng=random.Random(member.number),
         )
@@ -268,9 +300,7 @@ class Member:
         async with network.open_host(self.peer) as self.host:
             transport = TappedTransport(self.host, lambda peer, event: self.world.hook(peer, event))
             swarm = Neighbours(self, transport)
-            shape = MergeShape(
-                (16,) * PARTITIONS, rules=MergeRules(replicas=self.world.replicas, period_s=PERIOD_S)
-            )
+            shape = MergeShape((16,) * PARTITIONS, rules=self.world.rules)
             chain = MergeChain(self.disk, run=swarm.run, limits=swarm.limits)
             self.merger = Merger(
                 swarm,
@@ -327,10 +357,10 @@ class World:
     """All members, and the hook that observes every merge request."""
 
     def __init__(
-        self, network: SimNetwork, nursery: trio.Nursery, count: int, replicas: int, limits: Limits
+        self, network: SimNetwork, nursery: trio.Nursery, count: int, rules: MergeRules, limits: Limits
     ) -> None:
         self.network = network
-        self.replicas = replicas
+        self.rules = rules
         self.limits = limits
         self.members = {peer_named(number): Member(self, number) for number in range(count)}
         self.hook: Hook = lambda peer, event: None
@@ -376,14 +406,15 @@ class World:
 
 @contextlib.asynccontextmanager
 async def open_world(
-    count: int, *, replicas: int = 1, seed: int = 0, limits: Limits = LIMITS
+    count: int, *, replicas: int = 1, among_strangers: bool = False, seed: int = 0, limits: Limits = LIMITS
 ) -> AsyncIterator[World]:
-    """A world of ``count`` members, all up and connected."""
+    """A world of ``count`` members, all up and connected. Friends combine every rival branch, and strangers none."""
     async with (
         open_sim_network(random.Random(seed)) as network,
         trio.open_nursery() as nursery,
     ):
-        world = World(network, nursery, count, replicas, limits)
+        rules = MergeRules(replicas=replicas, period_s=PERIOD_S, distrusts_branches=among_strangers)
+        world = World(network, nursery, count, rules, limits)
         await world.start(*range(count))
         yield world
         nursery.cancel_scope.cancel()

@@ -76,10 +76,10 @@ async def test_archived_batches_are_stored_once(autojump_clock: object) -> None:
     assert len(await disk.read(OWN)) < own
 
 
-async def test_duplicates_written_by_an_earlier_version_are_read_once_and_pruned(
+async def test_duplicates_in_the_file_of_own_batches_are_read_once_and_pruned(
     autojump_clock: object,
 ) -> None:
-    """That version left archived batches in the file of own batches, and rewrote them with every new batch."""
+    """A crash between archiving batches and pruning that file leaves them in both places."""
     disk = SimDisk()
     archive, logs, author = await loaded(disk)
     for _ in range(20):

@@ -188,15 +188,6 @@ async def test_waiting_node_logs_reminders_and_keeps_waiting_after_a_restart(aut
         assert (node.phase, node.step) == ("waiting", 0)
 
 
-async def test_member_of_an_older_release_counts_as_ready_without_penalty(autojump_clock):
-    async with open_friends() as friends:
-        nodes = [await friends.start(0, wait_for=2), await friends.world.start(1, bootstrap=0)]
-        await until(lambda: nodes[0].step > 0, seconds=6)
-        nodes.append(await friends.start(2, bootstrap=1))
-        await until(lambda: nodes[2].step > 0, seconds=4)
-        assert [node.contact.refusals() for node in nodes] == [{}] * 3
-
-
 async def test_downloading_peer_is_shown_but_not_counted(autojump_clock):
     async with open_friends() as friends:
         founder = await friends.start(0, wait_for=2)

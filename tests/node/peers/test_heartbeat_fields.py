@@ -10,10 +10,10 @@ from msgspec import UNSET
 from gossamer.common.cbor import encode
 from gossamer.common.limits import DEFAULT_LIMITS
 from gossamer.gossip.membership.envelopes import OfferResult
-from gossamer.gossip.membership.messages import DataClaim, DigestVote, MergePace, NamedMerge, Votes
+from gossamer.gossip.membership.messages import DataClaim, MergePace
 from gossamer.gossip.membership.register_table import RegisterTable
 from gossamer.node.peers.heartbeat_fields import Signals, is_allowed_in
-from gossamer.training.spec.run_spec import parse_run_spec
+from gossamer.training.spec.run_spec import RunSpec, parse_run_spec
 from gossamer.training.spec.sections import OneByteSpec
 from tests.gossip.world import IDENTITIES, RUN, heartbeat
 
@@ -26,28 +26,19 @@ from tests.gossip.world import IDENTITIES, RUN, heartbeat
             'train.sampling = "disjoint"',
         ),
         ({"pace": MergePace(interval_s=1.0, steps_skipped=0)}, 'schedule.preset = "adaptive"'),
-        ({"finish": True}, "recipe = 2"),
-        ({"finish_in_s": 60.0}, "recipe = 4"),
+        ({"finish_in_s": 60.0}, 'schedule.preset = "adaptive"'),
         ({"stop_or_idle": True}, 'train.patience = 5\nschedule.preset = "every"'),
     ],
 )
 def test_an_optional_field_is_accepted_only_with_its_key(field, key):
     table = partial(RegisterTable, run=RUN, incarnation=1, limits=DEFAULT_LIMITS)
     packed = encode(table(signer=IDENTITIES[0]).publish("heartbeat", heartbeat(**field), 0.0))
-    for keys, expected in (("", OfferResult.MALFORMED), (key, OfferResult.ACCEPTED)):
-        spec = parse_run_spec(f'name = "run"\n{keys}')
+    with_key = parse_run_spec(f'name = "run"\n{key}')
+    for spec, expected in ((RunSpec(name="run"), OfferResult.MALFORMED), (with_key, OfferResult.ACCEPTED)):
         assert (
             table(signer=IDENTITIES[1], is_allowed=partial(is_allowed_in, spec)).offer(packed, 0.0)
             is expected
         )
-
-
-@pytest.mark.parametrize("recipe", [5, 6])
-def test_votes_with_a_digest_need_recipe_6(recipe):
-    spec = parse_run_spec(f'name = "run"\nrecipe = {recipe}')
-    vote = DigestVote(merges=(NamedMerge(height=1, results=bytes(32)),), after=0)
-    for votes in (Votes(blocked=[], rollback=vote), Votes(blocked=[], rollback=None, repair=vote)):
-        assert is_allowed_in(spec, heartbeat(votes=votes)) == (recipe == 6)
 
 
 @pytest.mark.parametrize(
@@ -59,7 +50,7 @@ def test_votes_with_a_digest_need_recipe_6(recipe):
         (UNSET, True, Signals(departure=7, idle=True), {"records": 7, "wants_stop": True}),
     ],
 )
-def test_signals_travel_in_the_released_fields(one_byte, is_custom, signals, wire):
+def test_signals_travel_in_their_shared_fields(one_byte, is_custom, signals, wire):
     beat = signals.write(heartbeat())
     sent = cbor2.loads(encode(beat))
     assert {key: sent[key] for key in ("records", "wants_stop") if key in sent} == wire

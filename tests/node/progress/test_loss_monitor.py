@@ -9,7 +9,6 @@ from collections.abc import Iterable
 import pytest
 
 from gossamer.node.progress.loss_monitor import LossMonitor, loss_of_guessing, merged_problem
-from gossamer.training.spec.recipe_rules import LATEST
 from gossamer.training.spec.run_spec import RunSpec, parse_run_spec
 from tests.netsim.world.text_runs import SPEC
 
@@ -111,9 +110,7 @@ def test_displayed_loss_is_smooth_late_in_a_run() -> None:
 
 
 def test_a_hugging_face_model_from_scratch_is_compared_with_guessing() -> None:
-    new = parse_run_spec(
-        f'name = "new"\nrecipe = {LATEST}\nmodel = {{ kind = "huggingface", from_scratch = true }}'
-    )
+    new = parse_run_spec('name = "new"\nmodel = { kind = "huggingface", from_scratch = true }')
     assert "learned nothing" in monitored(new, [6.9] * 200).problem(finished=True, vocabulary=1000)
     assert monitored(new, [6.0] * 200).problem(finished=True, vocabulary=1000) == ""
     assert monitored(TUNED, [6.9] * 200).problem(finished=True, vocabulary=1000) == ""

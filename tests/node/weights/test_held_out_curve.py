@@ -176,7 +176,7 @@ async def test_another_precision_of_the_base_starts_a_new_curve(autojump_clock, 
     )
     async with measuring_world() as world:
         node = await world.start(0)
-        for step, precision in ((200, "bf16"), (420, "nf4")):  # Earlier releases stored none.
+        for step, precision in ((200, "bf16"), (420, "nf4")):
             await until(lambda step=step: node.step > step, seconds=60)
             trainer_of(node).base_precision = precision
         await until(lambda: finished([node]), seconds=120)

@@ -35,7 +35,7 @@ def test_largest_model_fits_in_a_blob_that_can_be_fetched_and_resumed():
     assert len(encode(manifest)) <= MANIFEST_BYTES_MAX
 
 
-def test_votes_that_earlier_releases_would_refuse_are_not_accepted_for_forwarding():
+def test_snapshot_votes_with_oversized_blobs_are_refused():
     fits, too_large = (BlobRef(root=bytes(32), size=size) for size in (GIB, GIB + 1))
     snapshot = ProbeSnapshot(probes=1, settlement=fits, state=fits)
     assert SnapshotVote(snapshot=snapshot, certificate=fits)

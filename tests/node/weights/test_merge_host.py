@@ -222,18 +222,14 @@ async def test_non_contributor_checks_results_against_its_live_weights(autojump_
 
 
 @pytest.mark.parametrize(
-    ("recipe", "is_robust", "warmup_steps", "is_spared"),
-    [(5, True, 60, True), (5, True, 40, False), (5, False, 60, False), (4, True, 60, False)],
+    ("is_robust", "warmup_steps", "is_spared"),
+    [(True, 60, True), (True, 40, False), (False, 60, False)],
 )
-async def test_a_new_models_weights_are_no_reference_during_its_warm_up(
-    recipe, is_robust, warmup_steps, is_spared
-):
+async def test_a_new_models_weights_are_no_reference_during_its_warm_up(is_robust, warmup_steps, is_spared):
     node = Node(1.0)
     spec = node.values.rules.spec
-    spec = replace(spec, recipe=recipe, optimizer=replace(spec.optimizer, warmup_steps=warmup_steps))
-    node.values.rules = dataclasses.replace(node.values.rules, spec=spec)
-    rules = dataclasses.replace(node.values.shape.rules, robust=is_robust)
-    node.values.shape = dataclasses.replace(node.values.shape, rules=rules)
+    spec = replace(spec, optimizer=replace(spec.optimizer, warmup_steps=warmup_steps))
+    node.values.rules = dataclasses.replace(node.values.rules, spec=spec, robust=is_robust)
     blob = await node.store.put(FP32.encode(filled(20.0)))
     node.values.sum = AsyncMock(return_value=SimpleNamespace(blob=blob, update=blob))
     await node.host.sums.sum_partition(GENESIS, 0, [(OTHER, blob, 100)])

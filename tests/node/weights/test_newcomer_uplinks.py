@@ -9,7 +9,7 @@ from gossamer.gossip.merge.rules.weighting import Weighting
 from gossamer.node.weights.pacing.newcomers import Uplinks
 
 MB = 1 << 20
-RULES = MergeRules(replicas=2, spares_slow_links=True, weighting=Weighting(earned=True))
+RULES = MergeRules(replicas=2, weighting=Weighting(earned=True))
 SHAPE = MergeShape((16 * MB,) * 16, updates=(MB,) * 16, rules=RULES)
 
 

@@ -15,15 +15,13 @@ from gossamer.node.daemon.control.describe import describe
 from gossamer.node.daemon.dashboard.scene import MonitoredNode, scene_of
 from gossamer.node.daemon.monitoring.progress_log import progress_percent, progress_text
 from gossamer.node.model.requests import ModelFacts
-from gossamer.training.spec.recipe_rules import LATEST
 from gossamer.training.spec.run_spec import parse_run_spec, run_id
 
-SPEC = parse_run_spec(f"""
+SPEC = parse_run_spec("""
 name = "tuned"
-recipe = {LATEST}
-model = {{ kind = "huggingface", lora = {{}} }}
-train = {{ steps = 100 }}
-exchange = {{ every_steps = 12 }}
+model = { kind = "huggingface", lora = {} }
+train = { steps = 100 }
+exchange = { every_steps = 12 }
 """)
 STEP_S = 3.0
 

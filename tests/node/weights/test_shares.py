@@ -10,11 +10,10 @@ from gossamer.node.progress.readings import Reading
 from gossamer.node.weights.pacing.schedule import MemberProgress
 from gossamer.node.weights.pacing.shares import CAUTION, KnownShares, SharePace, shares_of
 from gossamer.training.spec.defaults import for_strangers
-from gossamer.training.spec.recipe_rules import LATEST
 from gossamer.training.spec.run_spec import SpecError, parse_run_spec
 
 STEPS = 200
-SPEC = parse_run_spec(f'name = "shares"\nrecipe = {LATEST}\ntrain = {{ steps = {STEPS}, batch = 1 }}')
+SPEC = parse_run_spec(f'name = "shares"\ntrain = {{ steps = {STEPS}, batch = 1 }}')
 
 
 def reading(data, read, speed, sequences=STEPS):
@@ -57,10 +56,9 @@ def test_share_is_finished_although_merges_take_half_of_the_members_time():
         (slower(200), SPEC),
         (slower(5), for_strangers(SPEC)),
         (slower(5), replace(SPEC, train=replace(SPEC.train, slowdown_max=1))),
-        (slower(5), replace(parse_run_spec('name = "first"'), train=SPEC.train)),
         (lambda now_s: reading("other", 0, float(now_s > 0.95 * STEPS)), SPEC),
     ],
-    ids=["same data", "too slow", "strangers", "turned off", "no recipe", "too late"],
+    ids=["same data", "too slow", "strangers", "turned off", "too late"],
 )
 def test_run_is_not_slowed(other, spec):
     assert run(other, spec)[0] <= STEPS + 1

@@ -14,13 +14,10 @@ from gossamer.node.weights.pacing.intervals import SwarmPace
 from gossamer.node.weights.pacing.own_limits import MERGES_TIMED, OwnLimits
 from gossamer.node.weights.pacing.schedule import MemberProgress
 from gossamer.node.weights.pacing.traffic_pace import TrafficPace
-from gossamer.training.spec.recipe_rules import LATEST
 from gossamer.training.spec.run_spec import parse_run_spec
 
 GB, MB = 10**9, 10**6
-SPEC = parse_run_spec(
-    f'name = "a"\nrecipe = {LATEST}\nmodel.kind = "huggingface"\nschedule.traffic_bytes_max = {400 * GB}'
-)
+SPEC = parse_run_spec(f'name = "a"\nmodel.kind = "huggingface"\nschedule.traffic_bytes_max = {400 * GB}')
 BUDGET = TrafficBudget.of(SPEC, trained=300 * MB, parameters=8 * GB)
 FIRST_DOWNLOAD = 16 * GB + 4 * 300 * MB
 SWARM = SwarmPace(MemberProgress(0, 1, 1), interval_s=0, tolerated_s=math.inf, slow=frozenset())

@@ -5,10 +5,9 @@ import torch
 
 from gossamer.training.outer.averaging import weights_hash
 from gossamer.training.outer.model_hash import ModelHasher, has_hash, model_hash
-from gossamer.training.spec.recipe_rules import LATEST
 from gossamer.training.spec.run_spec import parse_run_spec
 
-WHOLE = f'name = "hashed"\nrecipe = {LATEST}\n'
+WHOLE = 'name = "hashed"\n'
 
 
 @pytest.mark.parametrize("count", [7, 10_001])

@@ -58,10 +58,8 @@ def test_state_of_a_partition_fits_in_a_blob() -> None:
     for size in (1 << 27, (1 << 28) - 5, 3 << 27):
         layout = layout_of([size] * 8, fragments=8)
         partitions = Partitions.of(layout, streaming=False, states=True)
-        assert 8 * max(partitions.sizes) <= 1 << 30, "the limit of earlier versions"
-        assert len(Partitions.of(layout, streaming=False)) == 8, (
-            "without momentum, partitions match earlier versions"
-        )
+        assert 8 * max(partitions.sizes) <= 1 << 30
+        assert len(Partitions.of(layout, streaming=False)) == 8, "without momentum, their size has no limit"
 
 
 def test_streaming_partitions_each_fragment_separately() -> None:

@@ -13,15 +13,14 @@ from gossamer.training.layout import TensorSpan
 from gossamer.training.outer.partition_sums import encode_robust
 from gossamer.training.outer.robust import Contributor, robust_average
 from gossamer.training.spec.defaults import for_strangers
-from gossamer.training.spec.recipe_rules import LATEST
 from gossamer.training.spec.run_spec import parse_run_spec
 
 COUNT = 256
 SPANS = (TensorSpan("matrix", 0, COUNT, (COUNT,), "weight"),)
 
 
-def spec_of(correction="true", recipe=LATEST):
-    return parse_run_spec(f'name = "run"\nrecipe = {recipe}\nouter.variance_correction = {correction}')
+def spec_of(correction="true"):
+    return parse_run_spec(f'name = "run"\nouter.variance_correction = {correction}')
 
 
 def merged(spec, steps, norms=None, agreement=0, streak=20):
@@ -59,9 +58,10 @@ def test_every_step_counts_the_same(spec, steps, multiple):
     assert merged(spec, steps) == pytest.approx([multiple] * len(steps), abs=0.01)
 
 
-def test_recipe_3_keeps_its_leveled_weights():
-    assert merged(spec_of(recipe=3), [6, 1]) == pytest.approx([0.913, 0.152], abs=0.001)
-    assert merged(spec_of(recipe=3), [6, 1, 1]) == pytest.approx([0.354, 0.577, 0.577], abs=0.001)
+def test_a_run_that_is_not_robust_has_leveled_weights():
+    spec = parse_run_spec('name = "run"\nmerge.robust = false\nouter.variance_correction = true')
+    assert merged(spec, [6, 1]) == pytest.approx([0.913, 0.152], abs=0.001)
+    assert merged(spec, [6, 1, 1]) == pytest.approx([0.354, 0.577, 0.577], abs=0.001)
 
 
 def test_idle_members_change_nothing(spec):
@@ -98,7 +98,7 @@ def test_a_fast_friend_is_left_out_as_too_long_only_after_the_others_warm_up(spe
 @pytest.mark.parametrize(("merges", "is_kept"), [(8, False), (12, True)])
 @pytest.mark.parametrize("shards", ["", "outer.shards = 4"])
 def test_a_friend_with_unusual_data_is_trusted_after_as_many_merges_with_shards(shards, merges, is_kept):
-    spec = parse_run_spec(f'name = "run"\nrecipe = {LATEST}\n{shards}')
+    spec = parse_run_spec(f'name = "run"\n{shards}')
     rows = torch.eye(4, COUNT)
     rows[:, -1] = torch.tensor([1, 1, 1, -0.5])
     values = [EncodedValues(FP32, FP32.encode(row), COUNT) for row in rows]

@@ -30,7 +30,6 @@ from gossamer.p2p.identity.keys import Identity
 from gossamer.training.publish.model_card import TrainingRecord
 from gossamer.training.spec.defaults import custom_run
 from gossamer.training.spec.models import CustomSpec
-from gossamer.training.spec.recipe_rules import LATEST, rules_of
 from gossamer.training.spec.run_spec import RunSpec, SpecError, canonical_bytes, run_id
 from gossamer.training.spec.tensor_table import pack_table
 from tests.cli import fake_node
@@ -48,7 +47,7 @@ def spec_of(model):
     found = find_tensors(model, ())
     entries = [each.entry for each in found.merged]
     size = sum(entry.size for entry in entries)
-    frozen = FrozenFingerprints(found.frozen, rules_of(LATEST)).digests
+    frozen = FrozenFingerprints(found.frozen).digests
     return custom_run("own", CustomSpec(tensors=pack_table(entries), parameters=size, frozen=frozen))
 
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from dataclasses import replace
-from functools import partial
 from types import SimpleNamespace
 
 import pytest
@@ -11,13 +10,19 @@ import trio
 from msgspec import structs
 
 from gossamer.common.errors import CallRefused, GossamerError
-from gossamer.gossip.merge.history.catch_up import YIELD_WAIT_S, MergeCatchUp
+from gossamer.gossip.merge.history.catch_up import MergeCatchUp
 from gossamer.gossip.merge.history.chain import MergeChain
-from gossamer.gossip.merge.history.followers import Followers
 from gossamer.gossip.merge.history.non_voters import NonVoters
-from gossamer.gossip.merge.messages import Ballot, CommittedRecord, Contribution, MergeRecord, MergeReply
+from gossamer.gossip.merge.messages import (
+    Ballot,
+    CommittedRecord,
+    Contribution,
+    MemberWork,
+    MergeRecord,
+    MergeReply,
+)
 from gossamer.gossip.merge.paxos.acceptor import AcceptorState
-from gossamer.gossip.merge.rules.blob_sizes import MergeRules
+from gossamer.gossip.merge.rounds.combiner import SETTLE_S
 from gossamer.gossip.merge.rules.record import (
     MergeRound,
     next_roster,
@@ -46,9 +51,10 @@ async def test_chains_reunite_after_a_network_partition_of_any_length(apart, aut
             await world.committed(point, within_s=30)
         assert len({member.merger.head for member in world.up}) == 2
         world.network.heal()
-        await trio.sleep(10)
-        world.due(2 + apart)
         await world.committed(2 + apart, within_s=30)
+        assert world[0].merger.head_record.record.combines
+        world.due(2 + apart)
+        await world.committed(3 + apart, within_s=30)
         world.check_agreement()
         assert len(world[0].merger.head_record.record.contributors) == 5
         assert not any(member.offences for member in world.up)
@@ -69,12 +75,11 @@ async def test_members_stranded_on_their_own_branches_do_not_block_the_others(au
         world.network.heal()
         await trio.sleep(10)
         world.due(2)
-        await world.committed(2, within_s=5 * PERIOD_S)
-        await trio.sleep(10)
+        await trio.sleep(PERIOD_S)
         world.check_agreement()
-        assert len(world[5].merger.head_record.record.contributors) == 3
+        assert sum(bool(each.record.combines) for each in world[0].merger.chain.records()) >= 2
         world.due(3)
-        await world.committed(3, within_s=30)
+        await world.committed(world[0].merger.head_height + 1, within_s=30)
         assert len(world[0].merger.head_record.record.contributors) == 6
 
 
@@ -95,18 +100,18 @@ async def split_with_a_longer_minority_branch(world, minority):
     assert few[0].merger.head_participants > most[0].merger.head_participants
 
 
-@pytest.mark.parametrize(("count", "minority"), [(3, 1), (5, 2)])
-async def test_a_minority_yields_its_longer_branch_to_members_that_merge_no_more(
+@pytest.mark.parametrize(("count", "minority"), [(3, 1), (5, 2), (4, 2)])
+async def test_a_longer_branch_is_combined_with_that_of_members_that_merge_no_more(
     count, minority, autojump_clock
 ):
     async with open_world(count) as world:
         await split_with_a_longer_minority_branch(world, minority)
-        head = world[0].merger.head
+        heads = {member.merger.head for member in world.up}
         world.network.heal()
-        await world.committed(2, within_s=10)
-        await trio.sleep(10)
-        assert {member.merger.head for member in world.up} == {head}
+        await world.committed(10, within_s=30)
         world.check_agreement()
+        head, record = world[0].merger.head, world[0].merger.head_record.record
+        assert {record.parent, record.combines.branch.record} == heads
         world.crash(count - 1)
         await trio.sleep(1)
         world.network.cut([peer_named(count - 1)], [peer_named(n) for n in range(count - 1)])
@@ -115,28 +120,16 @@ async def test_a_minority_yields_its_longer_branch_to_members_that_merge_no_more
         world.network.heal()
         await trio.sleep(10)
         world.due(10)
-        await world.committed(3, within_s=30)
+        await world.committed(11, within_s=30)
         assert len(world[0].merger.head_record.record.contributors) == count
 
 
-async def test_a_minority_does_not_yield_to_members_that_are_coming_over(autojump_clock):
-    async with open_world(3) as world:
-        await split_with_a_longer_minority_branch(world, 1)
-        own, adoptions = world[2].merger.chain.records(), len(world[2].numbers.adoptions)
-        for member in world.up[:2]:
-            member.merger._catch_up._is_trusted = lambda *_: True
-        world.network.heal()
-        await trio.sleep(30)
-        assert [member.merger.head_record for member in world.up] == [own[-1]] * 3
-        assert len(world[2].numbers.adoptions) == adoptions
-
-
-async def test_a_member_may_give_up_its_branch_while_it_waits_to_yield(autojump_clock):
+async def test_a_member_may_give_up_its_branch_while_it_waits_for_the_combination(autojump_clock):
     async with open_world(3) as world:
         await split_with_a_longer_minority_branch(world, 1)
         world.network.heal()
-        await trio.sleep(YIELD_WAIT_S)
-        assert world[2].merger.head != world[0].merger.head
+        await trio.sleep(SETTLE_S)
+        assert world[2].merger.rivals.deferred_to()
         await world[2].merger.chain.replace_branch([])
         await trio.sleep(20)
         assert world[2].merger.head == world[0].merger.head
@@ -159,50 +152,15 @@ async def test_newcomers_follow_the_last_voter_although_it_commits_before_they_a
         world.check_agreement()
 
 
-async def test_a_member_keeps_a_branch_whose_many_contributors_are_offline(autojump_clock):
-    async with open_world(6) as world:
-        for late in (3, 4, 5):
-            world.crash(late)
-        world.due(1)
-        await world.committed(1, within_s=10)
-        world.network.cut([peer_named(0), peer_named(1)], [peer_named(n) for n in range(2, 6)])
-        await world.start(3, 4, 5)
-        await trio.sleep(4 * PERIOD_S)
-        for point in (2, 3, 4):
-            world.due(point)
-            await trio.sleep(30)
-        head = world[2].merger.head
-        assert len(world[2].merger.head_record.record.contributors) == 4
-        for late in (3, 4, 5):
-            world.crash(late)
-        world.network.heal()
-        await trio.sleep(30)
-        assert world[2].merger.head == head != world[0].merger.head
-
-
-async def test_a_finished_minority_yields_only_to_a_final_merge(autojump_clock, monkeypatch):
-    monkeypatch.setattr("tests.gossip.merge.world.MergeRules", partial(MergeRules, points=10))
-    async with open_world(3) as world:
-        await split_with_a_longer_minority_branch(world, 1)
-        world[2].merger.due(10)
-        await trio.sleep(10)
-        final = world[2].merger.head
-        world.network.heal()
-        await trio.sleep(30)
-        assert world[2].merger.head == final
-        world.due(10)
-        await trio.sleep(30)
-        assert world[2].merger.head == world[0].merger.head != final
-
-
-async def test_a_late_commit_does_not_undo_yielding(autojump_clock):
+async def test_a_late_commit_does_not_undo_a_combination(autojump_clock):
     async with open_world(3) as world:
         await split_with_a_longer_minority_branch(world, 1)
         late = world[2].merger.head_record
         world.network.heal()
         await trio.sleep(20)
         await world[2].merger.extend([late])
-        assert world[2].merger.chain.records() == world[0].merger.chain.records()
+        assert world[2].merger.head_record.record.combines
+        assert world[2].merger.head == world[0].merger.head
 
 
 async def test_a_member_that_returns_to_a_branch_does_not_vote_twice(autojump_clock):
@@ -221,44 +179,6 @@ async def test_a_member_that_returns_to_a_branch_does_not_vote_twice(autojump_cl
         await merger.chain.add_branch(own[1:])
         with pytest.raises(CallRefused, match="overwritten"):
             await promise()
-
-
-async def test_half_of_the_members_do_not_yield(autojump_clock):
-    async with open_world(4) as world:
-        await split_with_a_longer_minority_branch(world, 2)
-        head = world[3].merger.head
-        world.network.heal()
-        await trio.sleep(30)
-        assert {member.merger.head for member in world.up} == {head}
-
-
-@pytest.mark.parametrize("favors_final_merge", [False, True])
-async def test_a_member_that_merged_alone_for_longer_returns_to_the_final_merge(
-    autojump_clock, monkeypatch, favors_final_merge
-):
-    rules = partial(MergeRules, points=12, favors_final_merge=favors_final_merge)
-    monkeypatch.setattr("tests.gossip.merge.world.MergeRules", rules)
-    monkeypatch.setattr(Followers, "should_yield", lambda *_: False)  # As in version 0.2.
-    async with open_world(4) as world:
-        world.due(1)
-        await world.committed(1, within_s=10)
-        world.network.cut([peer_named(3)], [peer_named(n) for n in range(3)])
-        await trio.sleep(4 * PERIOD_S)
-        for point in range(2, 13):
-            world[3].merger.due(point)
-            await trio.sleep(10)
-        world.due(12)
-        await trio.sleep(30)
-        world.network.heal()
-        await trio.sleep(60)
-        assert [member.merger.head_height for member in world.up] == [
-            2,
-            2,
-            2,
-            2 if favors_final_merge else 12,
-        ]
-        # A lapse keeps acceptors from missing the contribution of a stranded member.
-        assert (peer_named(3) in world[0].merger.non_voters.lapses) is not favors_final_merge
 
 
 def forged_record(by: Member, height: int, participants: int = 10**6) -> CommittedRecord:
@@ -284,6 +204,7 @@ def forged_record(by: Member, height: int, participants: int = 10**6) -> Committ
         roster=next_roster(round_, [by.peer]),
         absent=[],
         participants_total=round_.participants_total + 1,
+        work=[MemberWork(peer=peer, tokens=participants, dropped=0) for peer in sorted(by.world.members)],
     )
     return CommittedRecord(
         record=record, ballot=ballot, acknowledgements=[sign_acknowledgement(signer, record, ballot)]
@@ -291,18 +212,20 @@ def forged_record(by: Member, height: int, participants: int = 10**6) -> Committ
 
 
 async def test_forged_chain_is_not_followed(autojump_clock):
-    async with open_world(5, limits=SHORT_MEMORY) as world:
+    async with open_world(5, among_strangers=True, limits=SHORT_MEMORY) as world:
         world.crash(4)
         for point in (1, 2):
             world.due(point)
             await world.committed(point, within_s=10)
         liar, honest = world[3], [world[n] for n in (0, 1, 2)]
+        results = honest[0].merger.head_record.record.results
         await liar.merger.chain.add_branch([forged_record(liar, height=2 + KEPT)])
-        await trio.sleep(10)
-        assert {member.merger.head_height for member in honest} == {2}
         await world.start(4)
-        await trio.sleep(10)
-        assert world[4].merger.head == honest[0].merger.head, "not even a newcomer"
+        await trio.sleep(20)
+        for member in (*honest, world[4]):  # Not even a newcomer follows it.
+            assert member.merger.head_record.record.results == results
+            assert len(member.numbers.adoptions) > 0
+            assert all(weights != [666, 667, 668] for _, weights in member.numbers.adoptions)
 
 
 async def test_corrupted_record_is_fetched_from_another_member(autojump_clock):

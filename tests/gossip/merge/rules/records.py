@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from blake3 import blake3
+from msgspec.structs import replace
 
 from gossamer.gossip.merge.messages import (
     Ballot,
@@ -10,9 +11,12 @@ from gossamer.gossip.merge.messages import (
     Contribution,
     MergeRecord,
 )
+from gossamer.gossip.merge.rules.blob_sizes import MergeRules
 from gossamer.gossip.merge.rules.record import (
     MergeRound,
+    next_left_out,
     next_roster,
+    next_work,
     sign_acknowledgement,
     sign_contribution,
 )
@@ -40,20 +44,23 @@ def contribution(peer, round_):
 
 def record_on(round_, contributors=PEERS[:3], founders=PEERS[:4], absent=()):
     """Return a valid record."""
-    return MergeRecord(
+    signed = [contribution(peer, round_) for peer in sorted(contributors)]
+    record = MergeRecord(
         run=round_.run,
         parent=round_.parent,
         height=round_.height,
         point=round_.point + 1,
         ballot=Ballot(attempt=0, proposer=PEERS[0]),
-        contributors=[contribution(peer, round_) for peer in sorted(contributors)],
+        contributors=signed,
         results=[ref(f"result/{partition}") for partition in range(PARTITIONS)],
         moved=list(range(PARTITIONS)),
         updates=[],
         roster=next_roster(round_, contributors, founders),
         absent=list(absent),
         participants_total=round_.participants_total + len(contributors),
+        work=next_work(round_, signed, MergeRules()),
     )
+    return replace(record, left_out=next_left_out(record, round_))
 
 
 BALLOT = Ballot(attempt=2, proposer=PEERS[1])

@@ -23,9 +23,6 @@ ADA, BO, CY, STRANGER = PEERS[:4]
 RULES = MergeRules(
     points=1000,
     robust=True,
-    ranks_by_work=True,
-    combines_branches=True,
-    decides_forks_by_heads=True,
     distrusts_branches=True,
     weighting=Weighting(earned=True),
 )
@@ -61,7 +58,7 @@ def merge(parent, members, keepers=()):
         review=next_review(round_, contributors, roster),
         work=next_work(round_, contributors, RULES),
     )
-    return replace(record, left_out=next_left_out(record, round_, RULES))
+    return replace(record, left_out=next_left_out(record, round_))
 
 
 def merges(count, parent, members, keepers=()):
@@ -93,8 +90,8 @@ def test_exactly_one_side_acts_in_every_split_of_up_to_six_members():
         # Absent voters are still on the roster of the first record, but not of the fifth.
         branches = [merges(5, fork, side, keepers)[::4] for side in sides if set(side) - keepers]
         if len(branches) == 1:  # Keepers do not merge, and only have to catch up.
-            assert supersedes(head_of(branches[0][-1]), head_of(fork), RULES), split
-            assert not supersedes(head_of(fork), head_of(branches[0][-1]), RULES), split
+            assert supersedes(head_of(branches[0][-1]), head_of(fork)), split
+            assert not supersedes(head_of(fork), head_of(branches[0][-1])), split
             continue
         answers = {
             (decides_over(one, other), decides_over(other, one))
@@ -171,5 +168,5 @@ def test_a_better_rival_is_taken_whole_only_while_it_dwarfs_the_own_branch(own_m
     fork = merge(None, [ADA, BO])
     rival = head_of(merges(20, fork, [BO])[-1])
     own = MergeRound.after([fork, *merges(own_merges, fork, [ADA])][-1])
-    assert kept_by("other-if-dominant", own, rival, RULES) == kept
-    assert kept_by("other", own, rival, RULES) == "other"
+    assert kept_by("other-if-dominant", own, rival) == kept
+    assert kept_by("other", own, rival) == "other"

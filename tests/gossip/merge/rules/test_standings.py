@@ -24,6 +24,7 @@ from gossamer.gossip.merge.rules.record import (
     next_dispersion,
     next_review,
     next_roster,
+    next_work,
     owners_in,
     sign_contribution,
     sign_sums,
@@ -86,6 +87,7 @@ def valid_record():
         roster=roster,
         absent=[],
         participants_total=16,
+        work=next_work(ROUND, contributors, SHAPE.rules),
         review=next_review(ROUND, contributors, roster, verdicts=[verdict] * 2, signatures=signatures),
     )
 
@@ -136,21 +138,16 @@ def restoring(height, repairs):
 
 
 def test_only_a_rollback_lowers_the_rate_and_only_once():
-    shape, signer = (
-        replace_fields(SHAPE, rules=replace_fields(SHAPE.rules, has_repairs=True)),
-        SIGNERS[PEERS[0]],
-    )
-    check_record(restoring(2, repairs=1), ROUND, shape, signer)
+    signer = SIGNERS[PEERS[0]]
+    check_record(restoring(2, repairs=1), ROUND, SHAPE, signer)
     for forged in (restoring(2, repairs=2), restoring(4, repairs=1), reviewed(valid_record(), repairs=1)):
         with pytest.raises(RecordRefused):
-            check_record(forged, ROUND, shape, signer)
+            check_record(forged, ROUND, SHAPE, signer)
     with pytest.raises(RecordRefused):
-        check_record(valid_record(), replace_fields(ROUND, repairs=1), shape, signer)
-    with pytest.raises(RecordRefused, match="rules of another run"):
-        check_record(restoring(2, repairs=1), ROUND, SHAPE, signer)
+        check_record(valid_record(), replace_fields(ROUND, repairs=1), SHAPE, signer)
 
 
-def test_a_review_is_refused_in_a_run_that_earlier_releases_can_join():
+def test_a_review_is_refused_in_a_run_that_is_not_robust():
     with pytest.raises(RecordRefused, match="rules of another run"):
         check_record(valid_record(), ROUND, MergeShape((16, 16)), SIGNERS[PEERS[0]])
 
@@ -160,7 +157,7 @@ def test_the_previous_proposer_cannot_influence_the_owners():
     assert len({str(owners_in(round_, [*map(contribution, PEERS)], SHAPE)) for round_ in rounds}) == 1
 
 
-SPARING = MergeShape((16,) * 8, rules=MergeRules(replicas=2, robust=True, spares_slow_links=True))
+SPARING = MergeShape((16,) * 8, rules=MergeRules(replicas=2, robust=True))
 CROWD = [f"peer{number}" for number in range(8)]
 
 
@@ -194,19 +191,16 @@ def test_members_that_decline_own_nothing_unless_fewer_than_half_remain():
 
 
 @pytest.mark.parametrize("fields", [{"owns": False}, {"holder": PEERS[1]}])
-def test_the_fields_for_slow_links_are_signed_and_refused_in_earlier_recipes(fields):
-    shape = MergeShape((16, 16), rules=MergeRules(spares_slow_links=True))
+def test_the_fields_for_slow_links_are_signed(fields):
     plain = sign_contribution(SIGNERS[PEERS[0]], ROUND, contribution(PEERS[0]))
     signed = sign_contribution(SIGNERS[PEERS[0]], ROUND, replace(contribution(PEERS[0]), **fields))
 
-    def check(offer, shape):
-        check_contributions(ROUND.run, ROUND.parent, [offer], [0, 1], shape, SIGNERS[PEERS[1]])
+    def check(offer):
+        check_contributions(ROUND.run, ROUND.parent, [offer], [0, 1], SHAPE, SIGNERS[PEERS[1]])
 
-    check(signed, shape)
+    check(signed)
     with pytest.raises(RecordRefused, match="did not sign"):
-        check(replace(plain, **fields), shape)
-    with pytest.raises(RecordRefused, match="other rules"):
-        check(signed, SHAPE)
+        check(replace(plain, **fields))
 
 
 def test_newcomers_gain_weight_gradually_and_never_more_than_a_quarter_together():
@@ -232,8 +226,8 @@ def standing(peer, **fields):
     return replace(no_standing(peer), **{"streak": PROVEN_STREAK, "agreement": PROVEN_AGREEMENT, **fields})
 
 
-def trusted(standings, voters, *, rewards_agreement=True):
-    weighting = Weighting(downweights_newcomers=True, earned=True, rewards_agreement=rewards_agreement)
+def trusted(standings, voters):
+    weighting = Weighting(downweights_newcomers=True, earned=True)
     contributors = [contribution(each.peer) for each in standings]
     return weighting.for_sum(contributors, voters, standings, are_updates=True)[1]
 
@@ -242,8 +236,6 @@ def test_newcomers_that_agree_have_full_weight_but_do_not_judge():
     standings = [no_standing("founder"), *map(standing, CROWD)]
     trust = trusted(standings, {"founder"})
     assert [(each.share, each.is_established) for each in trust] == [(1, True), *[(1, False)] * len(CROWD)]
-    released = trusted(standings, {"founder"}, rewards_agreement=False)
-    assert sum(each.share for each in released[1:]) == pytest.approx(1 / 4)
 
 
 @pytest.mark.parametrize("lack", [{"streak": PROVEN_STREAK - 1}, {"agreement": PROVEN_AGREEMENT - 1}])
@@ -260,7 +252,7 @@ def test_proven_newcomers_judge_if_no_voter_contributes():
 def test_a_proven_newcomer_gets_the_vote_before_an_older_one():
     standings = (standing("newer", accepted=40), standing("older", accepted=90, agreement=0))
     round_ = MergeRound(ROUND.run, ROUND.parent, 96, 0, ROSTER, 0, standings=standings)
-    rules = MergeRules(robust=True, weighting=Weighting(earned=True, rewards_agreement=True))
+    rules = MergeRules(robust=True, weighting=Weighting(earned=True))
     assert {entry.peer for entry in next_roster(round_, ["newer", "older"], rules=rules)} == {
         "newer",
         *PEERS[:3],

@@ -10,7 +10,7 @@ from msgspec import UNSET, structs
 from gossamer.gossip.merge.messages import WORK_MEMBERS_MAX, Ballot, Combination, RosterEntry
 from gossamer.gossip.merge.rules.blob_sizes import MergeRules, MergeShape
 from gossamer.gossip.merge.rules.combination import Combined, combined_point, combining_record
-from gossamer.gossip.merge.rules.fork_choice import leads_first, supersedes
+from gossamer.gossip.merge.rules.fork_choice import _leads_first, supersedes
 from gossamer.gossip.merge.rules.record import MergeRound, RecordRefused
 from gossamer.gossip.merge.rules.validation import check_record
 from gossamer.gossip.merge.rules.work import (
@@ -27,7 +27,7 @@ from tests.gossip.merge.world import CheapSigner, peer_named
 from tests.gossip.world import RUN
 
 ADA, BO, CY = map(peer_named, range(3))
-RULES = MergeRules(points=100, combines_branches=True)
+RULES = MergeRules(points=100)
 RESULTS = (BlobRef(root=bytes(32), size=16),)
 FORK = with_tokens((), {ADA: 10, BO: 10, CY: 10})
 
@@ -50,7 +50,7 @@ def check(record, round_, rules=RULES):
 
 @pytest.mark.parametrize(("distrusts", "repairs"), [(False, 2), (True, 0)], ids=["friends", "strangers"])
 def test_a_combination_takes_over_the_repairs_of_friends_only(distrusts, repairs):
-    rules = dataclasses.replace(RULES, robust=True, has_repairs=True, distrusts_branches=distrusts)
+    rules = dataclasses.replace(RULES, robust=True, distrusts_branches=distrusts)
     other = dataclasses.replace(branch(BO, 5), repairs=2)
     results = Combined(Combination(branch=other.head, kept="both"), list(RESULTS))
     ballot = Ballot(attempt=0, proposer=ADA)
@@ -94,12 +94,12 @@ def test_a_record_contains_its_ancestors_however_many_members_have_come_and_gone
 
 def test_a_combination_supersedes_both_branches_and_cannot_be_repeated():
     ada, bo = branch(ADA, 100), branch(BO, 30, height=900, point=100)
-    assert not supersedes(ada.head, bo.head, RULES)
-    assert not supersedes(bo.head, ada.head, RULES)
+    assert not supersedes(ada.head, bo.head)
+    assert not supersedes(bo.head, ada.head)
     check(record := combination(ada, bo), ada)
     after = MergeRound.after(record)
     assert (record.height, record.point) == (901, 100)
-    assert all(supersedes(after.head, each.head, RULES) for each in (ada, bo))
+    assert all(supersedes(after.head, each.head) for each in (ada, bo))
     with pytest.raises(RecordRefused, match="adds nothing"):
         check(combination(after, bo), after)
 
@@ -122,25 +122,11 @@ def test_a_combination_must_follow_from_its_branches(changes):
         check(structs.replace(combination(ada, branch(BO, 30)), **changes), ada)
 
 
-def test_a_combination_cannot_drop_the_only_finished_model():
-    finished, unfinished = branch(ADA, 100, point=100), branch(BO, 30)
-    check(combination(finished, unfinished, "own"), finished)
-    for own, other, kept in ((finished, unfinished, "other"), (unfinished, finished, "own")):
-        with pytest.raises(RecordRefused, match="finished model"):
-            check(combination(own, other, kept), own)
-
-
-def test_other_runs_refuse_combinations():
-    ada = branch(ADA, 100)
-    with pytest.raises(RecordRefused, match="another run"):
-        check(combination(ada, branch(BO, 30)), ada, replace(RULES, combines_branches=False))
-
-
 def test_the_same_side_decides_however_both_branches_grow():
     for ada_tokens, bo_tokens in ((1, 1000), (1000, 1), (5, 5)):
         ada = branch(ADA, ada_tokens).work
         bo = branch(BO, bo_tokens).work
-        assert (leads_first(ada, bo), leads_first(bo, ada)) == (True, False)
+        assert (_leads_first(ada, bo), _leads_first(bo, ada)) == (True, False)
 
 
 def test_unmerged_steps_outlast_a_refusal_but_not_a_harmful_branch():
@@ -153,7 +139,7 @@ def test_unmerged_steps_outlast_a_refusal_but_not_a_harmful_branch():
 
 
 def test_a_refused_branch_does_not_reopen_a_finished_run():
-    rules = replace(RULES, distrusts_branches=True, ranks_by_work=True)
+    rules = replace(RULES, distrusts_branches=True)
     finished = branch(ADA, 100, point=RULES.points + 1)
     crowd = replace(branch(BO, 30), work=tuple(with_tokens(FORK, {BO: 30, CY: 30})))
     refused, kept = (Combination(branch=crowd.head, kept=kept) for kept in ("own", "both"))

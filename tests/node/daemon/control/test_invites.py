@@ -184,11 +184,9 @@ def test_guessed_address_of_a_member_behind_the_same_router_does_not_widen_the_a
     assert invite(own, f"/ip4/{OUTSIDE}/tcp/4101/p2p/{IDENTITIES[4].peer}").audience == "local-network"
 
 
-def test_a_relay_that_earlier_releases_refuse_is_a_last_resort():
+def test_an_invite_may_name_a_relay_with_an_rsa_key():
     own = node()
     assert can_be_dialled(RSA_CIRCUIT, chars_max=256)
-    own.set_circuits("public relays", [RSA_CIRCUIT, CIRCUITS[0]])
-    assert invite(own).addresses == [CIRCUITS[0], LAN]
     own.set_circuits("public relays", [RSA_CIRCUIT])
     assert invite(own).addresses == [RSA_CIRCUIT, LAN]
 
