@@ -1,21 +1,20 @@
-"""Decode hand-edited text and TOML. Errors do not name the file; the caller adds that."""
+"""Decodes users' text and TOML. Text is UTF-8, unless a byte-order mark says that it is UTF-16.
+
+Nothing is guessed, because a wrong code page garbles a language without any error.
+"""
 
 from __future__ import annotations
 
-import codecs
+import io
 import re
 import tomllib
-from typing import Any
+from collections.abc import Iterable, Iterator
+from pathlib import Path
+from typing import Any, TextIO
 
-_BYTE_ORDER_MARKS = {
-    codecs.BOM_UTF8: "utf-8-sig",
-    codecs.BOM_UTF32_LE: "utf-32",
-    codecs.BOM_UTF32_BE: "utf-32",
-    codecs.BOM_UTF16_LE: "utf-16",
-    codecs.BOM_UTF16_BE: "utf-16",
-}
-_WIDE = {"x000": "utf-32-le", "000x": "utf-32-be", "x0x0": "utf-16-le", "0x0x": "utf-16-be"}
-"""Encodings without a byte order mark, keyed by which of every four bytes are mostly zero in Latin text."""
+import webencodings
+
+from gossamer.common.system import shell
 
 _TO_ASCII = (
     dict.fromkeys(map(ord, "“”„‟″«»＂"), '"')
@@ -28,39 +27,64 @@ _TO_ASCII = (
 
 
 class UnreadableText(ValueError):
-    """The input is not valid text or not valid TOML. ``fix`` says how to correct it."""
+    """The input is not valid text or not valid TOML. The caller adds the file's name."""
 
-    def __init__(self, what: str, fix: str) -> None:
+    def fix(self, path: Path) -> str:
+        return 'correct that place; a valid line looks like this: name = "mine"'
+
+
+class UndecodableText(UnreadableText):
+    """``example`` is the encoding that the advice starts from."""
+
+    def __init__(self, what: str, example: str = "WINDOWS-1252") -> None:
         super().__init__(what)
-        self.fix = fix
+        self._example = example
+
+    def fix(self, path: Path) -> str:
+        old, new = shell.quote(str(path)), shell.quote(f"{path}.utf8")
+        return (
+            f"save it as UTF-8, or convert it, with its real encoding after -f:"
+            f" iconv -f {self._example} -t UTF-8 {old} > {new} && mv {new} {old}"
+        )
 
 
-def detect_encoding(head: bytes) -> str:
-    for mark, encoding in _BYTE_ORDER_MARKS.items():
-        if head.startswith(mark):
-            return encoding
-    zeros = "".join("0" if head[offset::4].count(0) * 8 > len(head) else "x" for offset in range(4))
-    return _WIDE.get(zeros, "utf-8")
-
-
-def decode_text(data: bytes) -> str:
-    """Decode ``data`` and normalize its line endings. Raises UnreadableText."""
-    encoding = detect_encoding(data[:4096])
+def decode_blocks(blocks: Iterable[bytes], errors: str = "strict", expected: str = "utf-8") -> Iterator[str]:
+    """Decode the consecutive parts of a file. Raises UndecodableText."""
+    line = 1
     try:
-        text = data.decode(encoding)
+        for text in webencodings.iter_decode(blocks, expected, errors)[0]:
+            line += text.count("\n")
+            yield text
     except UnicodeDecodeError as error:
-        line = len(re.findall(rb"\r\n?|\n", data[: error.start])) + 1
-        where = f"line {line} is" if encoding.startswith("utf-8") else "it is"
-        raise UnreadableText(
-            f"{where} not {encoding.removesuffix('-sig').upper()} text",
-            "save the file as UTF-8; most editors offer this under Save As",
-        ) from error
-    return _normalize_newlines(text)
+        line += len(re.findall(r"\r\n?|\n", error.object[: error.start].decode(error.encoding)))
+        raise UndecodableText(f"line {line:,} is not {error.encoding[:6].upper()} text") from error
+
+
+def decode_sample(data: bytes) -> str:
+    """Return text that is only examined, with replacement characters for what does not decode."""
+    return "".join(decode_blocks([data], "replace"))
+
+
+def decode_text(data: bytes, errors: str = "strict") -> str:
+    """Decode a small file and normalize its line endings. Raises UndecodableText."""
+    text = _normalize_newlines("".join(decode_blocks([data], errors)))
+    if (nul := text.find("\0")) >= 0:
+        line = text.count("\n", 0, nul) + 1
+        raise UndecodableText(f"line {line:,} has NUL characters, as UTF-16 and UTF-32 do", "UTF-16LE")
+    return text
 
 
 def decode_lines(data: bytes) -> list[str]:
-    text = data.decode(detect_encoding(data[:4096]), "replace")
-    return _normalize_newlines(text).removesuffix("\n").split("\n")
+    """Return the lines of a list, whose reader names those that it cannot use."""
+    return _normalize_newlines(decode_sample(data)).removesuffix("\n").split("\n")
+
+
+def text_stream(stream: io.BufferedReader, errors: str = "strict", expected: str = "utf-8") -> TextIO:
+    """Read ``stream`` as ``decode_blocks`` does, but as a file with universal newlines."""
+    codec = webencodings.decode(head := stream.peek(3)[:3], expected)[1].codec_info.name
+    if head.startswith(mark := "\ufeff".encode(codec, "ignore")):
+        stream.read(len(mark))
+    return io.TextIOWrapper(stream, codec, errors)
 
 
 def parse_toml(text: str) -> dict[str, Any]:
@@ -68,9 +92,7 @@ def parse_toml(text: str) -> dict[str, Any]:
     try:
         return tomllib.loads(text)
     except tomllib.TOMLDecodeError as error:
-        raise UnreadableText(
-            f"it is not TOML: {error}", 'correct that place; a valid line looks like this: name = "mine"'
-        ) from error
+        raise UnreadableText(f"it is not TOML: {error}") from error
 
 
 def normalize_typography(text: str) -> str:

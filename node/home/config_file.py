@@ -88,7 +88,7 @@ def _from_file(file: Path) -> list[tuple[str, str, object]]:
             file, error.strerror or str(error), f"check its owner and permissions: {shell.permissions(file)}"
         ) from error
     except UnreadableText as error:
-        raise _unreadable(file, str(error), error.fix) from error
+        raise _unreadable(file, str(error), error.fix(file)) from error
     entries: list[tuple[str, str, object]] = []
     for name, value in table.items():
         origin = f"{file}:{_line_number(name, text)}"

@@ -38,10 +38,10 @@ def inherit_optimizer(trainer: Trainer, run_folder: Path) -> None:
 
 def continue_reading(reader: SharedReader, spec: RunSpec, home: Home) -> None:
     """Skip what the runs that ``spec`` continues have read. A newcomer learns that from other members instead."""
-    if not spec.train.continues or _last_reading(home, run_id(spec)):
+    if not spec.train.continues or last_reading(home, run_id(spec)):
         return
     for run in reversed(spec.train.continues):
-        if state := _last_reading(home, bytes.fromhex(run)):
+        if state := last_reading(home, bytes.fromhex(run)):
             reader.resume(msgspec.structs.replace(state, read=0))
             return
 
@@ -76,7 +76,7 @@ def _earlier_notes(spec: RunSpec, home: Home) -> Path | None:
     return max(folders, key=lambda each: each.stat().st_mtime_ns, default=None)
 
 
-def _last_reading(home: Home, run: bytes) -> ReadingState | None:
+def last_reading(home: Home, run: bytes) -> ReadingState | None:
     for file in sorted(unlimited_path(home.run_folder(run) / FOLDER).glob("*.safetensors"), reverse=True):
         with suppress(OSError, SafetensorError, msgspec.DecodeError), safe_open(file, "np") as checkpoint:
             return msgspec.json.decode((checkpoint.metadata() or {}).get("reading", ""), type=ReadingState)

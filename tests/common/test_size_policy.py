@@ -5,7 +5,7 @@ import pytest
 from gossamer.common.size_policy import Scale, SizePolicy
 
 
-def test_the_thresholds_of_released_recipes_are_unchanged():
+def test_the_thresholds_that_members_share_are_unchanged():
     assert not SizePolicy.of(2**24 - 1).has_fine_partitions
     assert SizePolicy.of(2**24).has_fine_partitions
     assert not SizePolicy.of_weights(2**28).has_fixed_owners

@@ -18,7 +18,6 @@ from gossamer.training.inner.memory.memory_plan import MemoryPlan
 from gossamer.training.inner.tasks import build_task
 from gossamer.training.inner.trainer import Trainer
 from gossamer.training.models.pretrained import Pretrained
-from gossamer.training.spec.recipe_rules import LATEST
 from gossamer.training.spec.run_spec import RunSpec, parse_run_spec, run_id
 from gossamer.training.spec.sections import WhitenedSpec
 from tests.training.families import FAMILIES
@@ -83,9 +82,7 @@ class Run:
 
 
 def whitened(run: Run) -> Run:
-    return replace(
-        run, spec=msgspec.structs.replace(run.spec, recipe=LATEST, optimizer=WhitenedSpec(warmup_steps=0))
-    )
+    return replace(run, spec=msgspec.structs.replace(run.spec, optimizer=WhitenedSpec(warmup_steps=0)))
 
 
 def make_run(folder: Path, lora: str = LORA, change_model=None) -> Run:

@@ -2,7 +2,6 @@
 
 import tempfile
 from collections import Counter
-from dataclasses import replace
 from functools import partial
 from pathlib import Path
 
@@ -10,7 +9,6 @@ from gossamer.training.data.documents import DataError
 from gossamer.training.data.loading.location import DataLocation
 from gossamer.training.data.loading.user_data import UserData
 from gossamer.training.data.read_report import ReadReport
-from gossamer.training.data.reading_rules import CURRENT_RULES
 from gossamer.training.data.shards.documents import ShardedData
 
 
@@ -37,7 +35,7 @@ def _outcome(read, location):
 
 def read_both_ways(path, source="jsonl", **options):
     """Return the documents and the counts, or else the text of the refusal."""
-    location = replace(DataLocation(path, rules=CURRENT_RULES, has_unified_reader=True), **options)
+    location = DataLocation(path, **options)
     whole, sharded = (
         _outcome(partial(_whole, source), location),
         _outcome(partial(_sharded, source), location),

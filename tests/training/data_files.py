@@ -39,9 +39,6 @@ class ByteEncoder:
     def close(self):
         pass
 
-    def has_doubled_tokens(self, tokens):
-        return bool((np.diff(np.flatnonzero(tokens == 256)) <= 2).any())
-
     def try_encode(self, documents: Sequence[Document]) -> list[TokenizedDocument]:
         self.documents += len(documents)
         return [self._encoded(document) for document in documents]

@@ -16,15 +16,13 @@ from gossamer.training.inner.memory.memory_plan import MemoryPlan
 from gossamer.training.inner.trainer import Trainer
 from gossamer.training.privacy.ledger import Charge, Keys, Ledger, RunAccount
 from gossamer.training.privacy.spent import PrivacySpent
-from gossamer.training.spec.recipe_rules import LATEST
 from gossamer.training.spec.run_spec import RunSpec, parse_run_spec, run_id
 from tests.training.families import FAMILIES
 from tests.training.tiny_models import save_model
 
-SPEC = f"""
+SPEC = """
 name = "private"
-recipe = {LATEST}
-model = {{ kind = "huggingface", context = 32, lora = {{ rank = 2 }} }}
+model = { kind = "huggingface", context = 32, lora = { rank = 2 } }
 data.source = "jsonl"
 train.steps = 10
 train.batch = 8

@@ -13,7 +13,6 @@ import pyarrow
 import pyarrow.parquet
 
 from gossamer.training.data.loading.location import DataLocation
-from gossamer.training.data.reading_rules import CURRENT_RULES
 from gossamer.training.data.shards import documents, layout
 from gossamer.training.data.sharing import ReadingState, stripe_sizes
 from gossamer.training.data.splits.held_out import HeldOutSize
@@ -57,11 +56,11 @@ def numbers_in(packed):
 
 
 class Member:
-    def __init__(self, home, data, state=None, *, part=None, source="jsonl", rules=CURRENT_RULES):
+    def __init__(self, home, data, state=None, *, part=None, source="jsonl"):
         if not isinstance(data, DataLocation):
-            data = DataLocation(data, may_shard=True, notes=home / "notes", has_unified_reader=True)
+            data = DataLocation(data, may_shard=True, notes=home / "notes")
         held_out = HeldOutSize(0.1, 500)
-        location = replace(data, cache=home / "tokens", rules=rules, held_out=held_out, context=CONTEXT)
+        location = replace(data, cache=home / "tokens", held_out=held_out, context=CONTEXT)
         self.encoder = ByteEncoder()
         self.tokens = TokenRequest(location, 4096, part, CONTEXT, 1, b"").open(source, self.encoder)
         self.reader = reader_of(self.tokens.sequences, run=b"run", peer=home.name)

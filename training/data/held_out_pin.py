@@ -13,6 +13,7 @@ from msgspec import structs
 from gossamer.training.data.documents import Completion, Conversation, Document, Text, document_bytes
 from gossamer.training.data.files.fingerprints import content_of
 from gossamer.training.data.files.notes import read_note, write_note
+from gossamer.training.data.files.undecodable import UndecodableData
 from gossamer.training.data.loading.location import DataLocation
 from gossamer.training.data.loading.user_data import UserData
 from gossamer.training.data.read_report import ReadProgress, ReadReport
@@ -81,6 +82,16 @@ def with_pinned_held_out(source: Source, location: DataLocation) -> DataLocation
     """Return the location of unsharded data, with the held-out records of its earlier versions. Raises DataError."""
     if location.notes is None:
         return location
+    try:
+        return _pinned(source, location)
+    except (
+        UndecodableData
+    ):  # A token cache may make reading unnecessary. Otherwise the reader raises this again.
+        pin = _stored(location)
+        return replace(location, held_keys=pin.held_keys()) if pin else location
+
+
+def _pinned(source: Source, location: DataLocation) -> DataLocation:
     data = UserData(source, location, ReadReport())
     content, pin = content_of(data.files), _stored(location) or _inherited(location)
     if pin and pin.content == content:

@@ -31,9 +31,17 @@ class SkipReason(Enum):
     IGNORED = "path that git ignores", "paths that git ignores"
     NO_EXAMPLES = "file without examples", "files without examples"
     EMPTY = "empty file", "empty files"
-    CODE_PAGE = (
-        "file in an unknown encoding: save it as UTF-8",
-        "files in unknown encodings: save them as UTF-8",
+    UNDECODABLE = (
+        "file that is not UTF-8: convert it with iconv -f ENCODING -t UTF-8",
+        "files that are not UTF-8: convert them with iconv -f ENCODING -t UTF-8",
+    )
+    WIDE_TEXT = (
+        "non-text file: if it is UTF-16 or UTF-32, convert it, as with iconv -f UTF-16LE -t UTF-8",
+        "non-text files: if they are UTF-16 or UTF-32, convert them, as with iconv -f UTF-16LE -t UTF-8",
+    )
+    UNDECODABLE_PART = (
+        "line or passage that is not UTF-8: convert its file with iconv -f ENCODING -t UTF-8",
+        "lines or passages that are not UTF-8: convert their files with iconv -f ENCODING -t UTF-8",
     )
     MARKUP = (
         "file of markup or unrecognized records: add .txt to its name to learn it as it is",
@@ -93,8 +101,6 @@ class ReportCounts(msgspec.Struct, frozen=True):
 
     skipped: dict[str, _Names]
     notes: dict[str, _Names]
-    western: _Names
-    repaired: _Names
     ignored: dict[str, int]
 
 
@@ -103,8 +109,6 @@ class ReadReport:
         self.files = 0
         self.documents = 0
         self._skipped: defaultdict[SkipReason, _Names] = defaultdict(_Names)
-        self._western = _Names()
-        self._repaired = _Names()
         self._notes: defaultdict[str, _Names] = defaultdict(_Names)
         self.ignored: Counter[str] = Counter()
         """For each ignored field, the number of records that have it."""
@@ -127,7 +131,7 @@ class ReadReport:
 
     def counts(self) -> ReportCounts:
         skipped = {why.name: names for why, names in self._skipped.items()}
-        return ReportCounts(skipped, dict(self._notes), self._western, self._repaired, dict(self.ignored))
+        return ReportCounts(skipped, dict(self._notes), dict(self.ignored))
 
     def add(self, counts: ReportCounts) -> None:
         """Include the findings about another part of the data."""
@@ -136,21 +140,12 @@ class ReadReport:
         for what, names in counts.notes.items():
             if what in self._notes or len(self._notes) < NOTES_MAX:
                 self._notes[what].extend(names)
-        self._western.extend(counts.western)
-        self._repaired.extend(counts.repaired)
         self.ignore(Counter(counts.ignored).elements())
 
     @property
     def skipped_counts(self) -> dict[str, int]:
         """The number of skipped files or examples for each reason."""
         return {why.value[1]: names.count for why, names in self._skipped.items()}
-
-    def read_as_western(self, name: str) -> None:
-        self._western.add(name)
-
-    def repaired(self, name: str) -> None:
-        """Count a file with undecodable characters."""
-        self._repaired.add(name)
 
     @property
     def skipped(self) -> str:
@@ -176,10 +171,6 @@ class ReadReport:
     def remarks(self) -> Iterator[str]:
         for what, names in self._notes.items():
             yield f"{what}: {names}" if str(names) else what
-        if self._western.count:
-            yield f"read as Windows-1252: {self._western} (if letters look wrong, save as UTF-8)"
-        if self._repaired.count:
-            yield f"with damaged characters: {self._repaired}"
         if self._skipped:
             yield f"left out: {self.skipped}"
         if self.ignored:

@@ -77,7 +77,7 @@ def keys_to_search(file: DataFile, columns: Columns) -> Iterator[int]:
     if (kind := file_format(file)) in COLUMNAR_FORMATS:
         yield from _keys_of_records(file, columns)
         yield from _keys_of_rows(_columnar_rows(file))
-    elif text := TextFile.detect(file, ReadReport()):
+    elif text := TextFile.to_examine(file):
         with suppress(*READ_ERRORS):
             with text.open() as stream:
                 head = list(islice(iter(lambda: stream.readline(1 << 20), ""), HEADER_ROWS_MAX * 2))
@@ -155,7 +155,7 @@ def _read(file: DataFile, columns: Columns) -> Iterator[tuple[object, Document |
     reader = RecordReader(columns, ReadReport())
     source = StructuredFiles(file.path, [], columns)
     whole = _columnar_rows(file) if file_format(file) in COLUMNAR_FORMATS else None
-    with suppress(*_UNREADABLE), closing(source.entries(file, ReadReport())) as entries:
+    with suppress(*_UNREADABLE), closing(source.examined_entries(file)) as entries:
         for _, record in entries:
             if not isinstance(record, UnusableExample):
                 yield next(whole, record) if whole else record, _document(record, reader)

@@ -521,7 +521,7 @@ def read_spec_fields(path: Path) -> Table:
     try:
         toml = decode_text(data)
     except UnreadableText as error:
-        raise _unusable(str(path), str(error), error.fix) from error
+        raise _unusable(str(path), str(error), error.fix(path)) from error
     return _parse_fields(toml, str(path))
 
 
@@ -564,7 +564,7 @@ def _parse_fields(toml: str, origin: str) -> Table:
     try:
         return parse_toml(toml)
     except UnreadableText as error:
-        raise _unusable(origin, str(error), error.fix) from error
+        raise _unusable(origin, str(error), error.fix(Path(origin))) from error
 
 
 def spec_from_fields(fields: Table, *, origin: str) -> RunSpec:

@@ -7,15 +7,14 @@ import json
 import pytest
 
 from gossamer.cli.main import main
-from gossamer.cli.testnet.folder import prepare_nodes, with_legacy_defaults
+from gossamer.cli.testnet.folder import prepare_nodes
 from gossamer.node.home.config import ConfigError
 from gossamer.node.home.config_file import load_config
 from gossamer.node.planning import length, step_time
 from gossamer.node.trainer.building import data_location
 from gossamer.training.data.parsing.columns import Columns
 from gossamer.training.inner.tasks import load_data
-from gossamer.training.spec.recipe_rules import LATEST
-from gossamer.training.spec.run_spec import load_run_spec, spec_as_toml
+from gossamer.training.spec.run_spec import load_run_spec
 from gossamer.training.spec.sections import JsonlDataSpec
 from tests.cli.testnet.launches import launch_plan
 
@@ -66,15 +65,3 @@ def test_testnet_passes_the_mapping_to_its_nodes(tmp_path, sheet):
     plan = launch_plan(tmp_path / "swarm", "-n", 2, "--alone", 1, "--data", sheet, "--columns", MAPPING)
     swarm, alone = prepare_nodes(plan)
     assert [MAPPING in node.command([]) for node in (*swarm, *alone)] == [True] * 3
-
-
-def test_testnet_from_before_the_reader_key_is_resumed(tmp_path, sheet):
-    spec = launch_plan(tmp_path / "swarm", "--data", sheet, "--columns", MAPPING).spec
-    (tmp_path / "run.toml").write_text(
-        spec_as_toml(spec)
-        .replace("reader = 2\n", "")
-        .replace(f"recipe = {LATEST}\n", "")
-        .replace(f"traffic_bytes_max = {spec.schedule.traffic_bytes_max}\n", "")
-        .replace('"momentum"', "true")
-    )
-    assert with_legacy_defaults(tmp_path, spec).data == JsonlDataSpec()

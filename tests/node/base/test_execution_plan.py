@@ -14,18 +14,16 @@ from gossamer.node.home.config import NodeConfig
 from gossamer.training.devices import speed
 from gossamer.training.devices.capabilities import DeviceCapabilities
 from gossamer.training.inner.memory.memory_plan import FitError
-from gossamer.training.spec.recipe_rules import LATEST
 from gossamer.training.spec.run_spec import parse_run_spec
 
 GIB = 1 << 30
 CONFIG = json.dumps(MODELS["Llama-3.1-8B"])
-ONE_BYTE = f"""
+ONE_BYTE = """
 name = "one-byte"
-recipe = {LATEST}
-model = {{ kind = "huggingface", context = 1024, lora = {{}} }}
+model = { kind = "huggingface", context = 1024, lora = {} }
 data.source = "text"
 train.batch = 2
-one_byte = {{}}
+one_byte = {}
 """
 
 

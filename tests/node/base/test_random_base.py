@@ -9,7 +9,6 @@ from gossamer.node.base.random_base import redraw_base, spec_with_random_base
 from gossamer.node.downloads import files
 from gossamer.training.models import pretrained as pretrained_module
 from gossamer.training.models.pretrained import Pretrained
-from gossamer.training.spec.recipe_rules import LATEST
 from gossamer.training.spec.run_spec import parse_run_spec
 from tests.node.downloads.members import Member
 from tests.training.tiny_models import save_model
@@ -24,10 +23,10 @@ def _small_segments(monkeypatch):
     monkeypatch.setattr(files, "SEGMENT_BYTES", SEGMENT)
 
 
-async def join(folder, redraw, *, recipe=LATEST, family="llama"):
+async def join(folder, redraw, *, family="llama"):
     save_model(folder / "shape", family)
     base = folder / "founder"
-    spec = await spec_with_random_base(parse_run_spec(f"recipe = {recipe}\n{SPEC}"), folder / "shape", base)
+    spec = await spec_with_random_base(parse_run_spec(SPEC), folder / "shape", base)
     pretrained = Pretrained.from_bytes((await pack_model(base, Pretrained.read(base))).to_bytes())
     member = Member(folder)
     await member.folder.fill_from_local(pretrained, own=None, elsewhere=[])
@@ -40,18 +39,14 @@ async def join(folder, redraw, *, recipe=LATEST, family="llama"):
     return member
 
 
-@pytest.mark.parametrize(("recipe", "family"), [(LATEST, "llama"), (LATEST, "gpt2"), (4, "llama")])
-async def test_only_recipe_4_depends_on_pytorchs_samples(tmp_path, monkeypatch, recipe, family):
+@pytest.mark.parametrize("family", ["llama", "gpt2"])
+async def test_the_draw_does_not_depend_on_pytorchs_samples(tmp_path, monkeypatch, family):
     def with_other_samples(*arguments):
         monkeypatch.setattr(torch, "default_generator", torch.Generator())  # The real one is then not seeded.
         redraw_base(*arguments)
 
-    member = await join(tmp_path, with_other_samples, recipe=recipe, family=family)
-    assert bool(member.folder.missing) == (recipe == 4)
-
-
-async def test_recipe_4_needs_no_download_on_a_similar_machine(tmp_path):
-    assert not (await join(tmp_path, redraw_base, recipe=4)).folder.missing
+    member = await join(tmp_path, with_other_samples, family=family)
+    assert not member.folder.missing
 
 
 async def test_a_segment_that_differs_is_left_to_the_download(tmp_path):

@@ -166,13 +166,13 @@ def test_a_restart_needs_no_request_for_what_is_cached(hub, tmp_path, monkeypatc
 @pytest.mark.parametrize(
     ("suffix", "expected"), [(".json", "f3aa397eb093f9a0"), (".jsonl", "1d957e62918a4b34")]
 )
-def test_recipe_3_keeps_its_order(tmp_path, monkeypatch, suffix, expected):
-    """Version 0.3.0 gave these hashes."""
+def test_streamed_data_keeps_its_order(tmp_path, monkeypatch, suffix, expected):
+    """Version 0.6.0 gave these hashes."""
     shrink_shards(monkeypatch)
     content = encoded(range(8000), suffix)
     file = remote.RemoteFile("train", f"a{suffix}", len(content), (0, len(content)))
     data = remote.RemoteData(b"", [file], lambda _, start, size: content[start : start + size])
-    spec = parse_run_spec('name = "old"\nrecipe = 3\ndata.source = "jsonl"')
+    spec = parse_run_spec('name = "a"\nrecipe = 6\ndata.source = "jsonl"')
     location = with_run_rules(DataLocation(tmp_path / "listing", may_shard=True, remote=data), spec)
-    member = Member(tmp_path / "a", location, rules=location.rules)
+    member = Member(tmp_path / "a", location)
     assert blake3(member.reader.digest + repr(member.read(100)).encode()).hexdigest(8) == expected

@@ -14,7 +14,7 @@ from gossamer.node.downloads.hub_data import HubDataError, local_data
 from gossamer.node.downloads.hub_streams import HubStream, locate
 from gossamer.node.home.config import NodeConfig
 from gossamer.node.planning.new_run import plan_run
-from gossamer.node.planning.request import LengthRequest, RunRequest, with_traffic_budget
+from gossamer.node.planning.request import LengthRequest, RunRequest
 from gossamer.node.planning.shared_data import DataToShare
 from gossamer.node.shared_data.streamed import streamed_location
 from gossamer.training.data.batches.corpus import Corpus
@@ -103,8 +103,6 @@ def test_a_terabyte_is_planned_from_a_sample(hub, monkeypatch):
     assert sum(size for _, size in hub.downloads) < 1.05 * layout.SMALL_DOWNLOAD_SHARDS * layout.SHARD_BYTES
     with pytest.raises(HubDataError, match="not the data of this run"):
         streamed_location(structs.replace(shared, listing="0" * 64))
-    with pytest.raises(ValueError, match="recipe = 3"):
-        structs.replace(with_traffic_budget(planned.spec, 0), recipe=2)
 
 
 def test_past_the_limit_a_slice_that_fits_is_suggested(hub, monkeypatch):

@@ -13,7 +13,6 @@ from gossamer.node.shared_data.source import DataSource
 from gossamer.training.data.loading.location import DataLocation
 from gossamer.training.data.parsing.columns import NO_COLUMNS
 from gossamer.training.inner.tasks import load_data
-from gossamer.training.spec.recipe_rules import LATEST
 from gossamer.training.spec.run_spec import spec_from_fields
 
 
@@ -29,7 +28,7 @@ def sharing(data, columns=NO_COLUMNS):
     location = DataLocation(to_share.path, columns=columns)
     summary = inspect_location(location)
     source = data_spec(summary).__struct_config__.tag
-    spec = spec_from_fields({"name": "a", "recipe": LATEST, "data": {"source": source}}, origin="")
+    spec = spec_from_fields({"name": "a", "data": {"source": source}}, origin="")
     return to_share.pinned_in(spec, location, summary)
 
 

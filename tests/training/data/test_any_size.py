@@ -96,7 +96,7 @@ def test_long_rows_may_leave_the_first_shard_empty(write, tmp_path, count):
 
 def test_unused_files_do_not_make_data_large(write):
     folder = write({"a.jsonl": encoded(range(91)), "b.pdf": b"%PDF-" * 9000})
-    assert not is_sharded("jsonl", DataLocation(folder, may_shard=True, has_unified_reader=True))
+    assert not is_sharded("jsonl", DataLocation(folder, may_shard=True))
     assert is_sharded("jsonl", DataLocation(folder, may_shard=True))
 
 

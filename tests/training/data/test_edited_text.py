@@ -31,7 +31,6 @@ def test_an_edit_at_the_top_keeps_the_held_out_text(tmp_path, seed):
         DataLocation(file),
         notes=tmp_path / "notes",
         held_out=HeldOutSize(0.1, 32 << 10),
-        has_unified_reader=True,
     )
     held, trained = divided(location)
     preface = story(100 + seed)[: random.Random(seed).randrange(200, 1500)] + "\n"

@@ -11,7 +11,6 @@ import pytest
 from gossamer.node.planning.data_files import inspect_data
 from gossamer.training.data.documents import ChatMessage, Conversation, DataError
 from gossamer.training.data.loading.location import DataLocation
-from gossamer.training.data.reading_rules import RULES_BY_VERSION
 from gossamer.training.tokens.dataset import TokenData
 from tests.training.both_readers import read_both_ways
 from tests.training.data_files import ByteEncoder
@@ -48,9 +47,7 @@ FILES = {"alpaca.json": alpaca, "sharegpt.jsonl": sharegpt, "sheet.csv": sheet}
 
 def tokens_of(path):
     read_both_ways(path)
-    data = TokenData.prepare(
-        "jsonl", DataLocation(path, rules=RULES_BY_VERSION[2]), ByteEncoder(), held_out_bytes=4096
-    )
+    data = TokenData.prepare("jsonl", DataLocation(path), ByteEncoder(), held_out_bytes=4096)
     (batch,) = data.batches(part=None, context=64, batch=100, seed=b"").once()
     return batch.tokens.tolist(), batch.targets.tolist(), data.held_out_digest
 

@@ -11,7 +11,6 @@ from gossamer.training.data.batches.corpus import Corpus
 from gossamer.training.data.documents import ChatMessage, Conversation, DataError, ToolCall
 from gossamer.training.data.loading.location import DataLocation
 from gossamer.training.data.parsing.columns import Columns
-from gossamer.training.data.reading_rules import RULES_BY_VERSION
 from tests.training.both_readers import read_both_ways
 
 USER, ASSISTANT = {"role": "user", "content": "Why?"}, {"role": "assistant", "content": "So."}
@@ -118,19 +117,6 @@ def test_media_column_can_be_empty_or_ignored(read, tmp_path):
     assert len(inspect_data(tmp_path / "a.parquet").sample) == 1
 
 
-def test_run_without_a_recipe_loses_only_clear_cases_and_is_told(read, tmp_path, log_entries):
-    read(
-        CHAT,
-        *(
-            {"question": question, "answer": "Red.", "image": "a.jpg"}
-            for question in ("<image>?", "A?", "B?")
-        ),
-    )
-    corpus = Corpus.load("jsonl", DataLocation(tmp_path, rules=RULES_BY_VERSION[2]))
-    assert "1 example with an image" in corpus.summary
-    assert any("images" in entry.get("changes", "") for entry in log_entries)
-
-
 @pytest.mark.parametrize("role", ["human.", "usr", "uesr", "asistant", "assitant:", "sytem", "gtp"])
 def test_mistyped_roles_are_left_out(read, role):
     summary = read(CHAT, {"messages": [USER | {"role": role}, ASSISTANT]})
@@ -162,12 +148,11 @@ def test_folder_of_an_export_is_refused(tmp_path, name, content):
     assert name in caught.value.what + caught.value.why
 
 
-@pytest.mark.parametrize("reader", [1, 2, 3])
-def test_markup_among_prose_is_left_out_or_pointed_out(tmp_path, reader):
+def test_markup_among_prose_is_left_out(tmp_path):
     (tmp_path / "notes.txt").write_text("".join(f"Line {n}.\n" for n in range(500)))
     (tmp_path / "user.json").write_text('{"email": "owner@example.org"}')
-    corpus = Corpus.load("text", DataLocation(tmp_path, rules=RULES_BY_VERSION[reader]))
-    assert (b"owner@" in corpus.train.tobytes() + corpus.held_out.tobytes()) == (reader < 3)
+    corpus = Corpus.load("text", DataLocation(tmp_path))
+    assert b"owner@" not in corpus.train.tobytes() + corpus.held_out.tobytes()
     assert "user.json" in corpus.summary
 
 
@@ -178,31 +163,12 @@ def test_markup_among_prose_is_left_out_or_pointed_out(tmp_path, reader):
         ("Krabice je na půdě u dveří.", "WINDOWS-1250"),
         ("A doboz a tetőtérben van a fűtő mögött.", "WINDOWS-1250"),
         ("Dėžė yra palėpėje už durų.", "WINDOWS-1257"),
+        ("Müller and Muñoz met Søren at the café.", "WINDOWS-1252"),
         ("Die Tür ist größer.", "MACINTOSH"),
         ("Le café est fermé.", "MACINTOSH"),
     ],
 )
-def test_other_code_pages_are_refused_by_name(tmp_path, text, page):
+def test_code_pages_are_refused_by_name(tmp_path, text, page):
     (tmp_path / "a.csv").write_bytes(f"text\n{text}\n".encode(page))
-    with pytest.raises(DataError, match=page):
+    with pytest.raises(DataError, match=r"a\.csv: line 2 is not UTF-8"):
         inspect_data(tmp_path)
-
-
-@pytest.mark.parametrize(
-    "text",
-    [
-        "La boîte est près de l\u2019entrée.",
-        "¿Está en el desván señor?",
-        "Æsken står ved døren.",
-        "Não há opções.",
-        "Það er þýtt.",
-        "Müller and Muñoz met Søren at the café.",
-        "A crème brûlée with jalapeño.",
-        "Crème and jalapeño.",
-        "A Škoda at the café.",
-        "It\u2019s 20°C in 5m².",
-    ],
-)
-def test_western_text_is_read(tmp_path, text):
-    (tmp_path / "a.csv").write_bytes(f"text\n{text}\n".encode("cp1252"))
-    assert inspect_data(tmp_path).sample[0].text == text

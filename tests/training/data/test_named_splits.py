@@ -7,12 +7,10 @@ import json
 import pyarrow
 import pytest
 
-from gossamer.training.data.batches.corpus import Corpus
 from gossamer.training.data.documents import Completion, Conversation, DataError, Text
 from gossamer.training.data.loading.location import DataLocation
 from gossamer.training.data.loading.user_data import UserData
 from gossamer.training.data.read_report import ReadReport
-from gossamer.training.data.reading_rules import RULES_BY_VERSION
 from tests.training.both_readers import read_both_ways
 
 
@@ -22,19 +20,18 @@ def write(path, texts):
     path.write_text("".join(json.dumps({"text": text}) + "\n" if is_json else text for text in texts))
 
 
-def divide(path, source="jsonl", reader=2):
+def divide(path, source="jsonl"):
     """Return the training documents, the held-out documents and the summary."""
     if source == "jsonl":
         read_both_ways(path)
     report = ReadReport()
-    data = UserData(source, DataLocation(path, rules=RULES_BY_VERSION[reader]), report)
+    data = UserData(source, DataLocation(path), report)
     split = data.split(report)
     passages = list(split.passages(data.documents(ReadReport())))
     train, held = ([p.document for at, p in passages if mask[at]] for mask in (split.train, split.held_out))
     return train, held, report.summary("")
 
 
-@pytest.mark.parametrize("reader", [1, 2])
 @pytest.mark.parametrize(
     "names",
     [
@@ -49,10 +46,10 @@ def divide(path, source="jsonl", reader=2):
         ("train/a.txt", "val/a.txt", "test/a.txt"),
     ],
 )
-def test_validation_is_held_out_and_test_is_left_out(tmp_path, names, reader):
+def test_validation_is_held_out_and_test_is_left_out(tmp_path, names):
     for name, text in zip(names, "abc", strict=True):
         write(tmp_path / name, [text])
-    train, held, summary = divide(tmp_path, "jsonl" if names[0].endswith("l") else "text", reader)
+    train, held, summary = divide(tmp_path, "jsonl" if names[0].endswith("l") else "text")
     assert (train, held) == ([Text("a")], [Text("b")])
     assert f"held out: {names[1]}; left out: 1 file of the test split ({names[2]})" in summary
 
@@ -96,14 +93,12 @@ def test_validation_examples_that_are_trained_on_are_not_held_out(tmp_path):
 def test_repeated_records_keep_their_weight_in_new_runs(tmp_path):
     texts = [f"record {number}" for number in range(100)]
     write(tmp_path / "a.jsonl", texts)
-    before = divide(tmp_path, reader=1)
+    before = divide(tmp_path)
     stressed = before[1][0]
     write(tmp_path / "a.jsonl", [*texts, *[stressed.text] * 9])
     train, held, _ = divide(tmp_path)
     assert (train.count(stressed), len(train) + len(held)) == (10, 109)
     assert not set(train) & set(held)
-    *documents, summary = divide(tmp_path, reader=1)
-    assert (tuple(documents), summary.endswith("left out: 9 duplicates")) == (before[:2], True)
 
 
 def test_copies_of_a_held_out_record_are_never_trained_on(tmp_path):
@@ -129,26 +124,11 @@ def test_folder_from_save_to_disk_is_read(tmp_path, open_writer):
     assert ".json" not in summary
 
 
-def test_records_in_a_text_run_are_read_as_records_or_pointed_out(tmp_path):
+def test_records_in_a_text_run_are_read_as_records(tmp_path):
     records = [{"question": f"Box {number}?", "answer": "Attic."} for number in range(20)]
     (tmp_path / "chats.json").write_text(json.dumps(records))
     (tmp_path / "package.json").write_text('{"name": "a"}')
     train, held, summary = divide(tmp_path, "text")
     assert sum(isinstance(document, Conversation) for document in train + held) == 20
-    assert Text('{"name": "a"}') in train + held
+    assert "package.json" in summary
     assert "read as records: chats.json" in summary
-    train, held, summary = divide(tmp_path, "text", reader=1)
-    assert all(isinstance(document, Text) for document in train + held)
-    assert '(to avoid that, set data.source = "jsonl"): chats.json' in summary
-
-
-@pytest.mark.parametrize(("reader", "warnings"), [(1, 1), (2, 0)])
-def test_corrections_are_announced_once_and_only_to_existing_runs(tmp_path, log_entries, reader, warnings):
-    bad, good = {"role": "assistant", "content": "Go away.", "weight": 0}, {"role": "assistant"}
-    records = [{"messages": [bad, good | {"content": f"Box {number}."}]} for number in range(20)]
-    (tmp_path / "train.jsonl").write_text("\n".join(map(json.dumps, records)))
-    write(tmp_path / "test.jsonl", ["Secret."])
-    learned = Corpus.load("jsonl", DataLocation(tmp_path, rules=RULES_BY_VERSION[reader])).train.tobytes()
-    assert (b"Box" in learned, b"Go away" in learned, b"Secret" in learned) == (True, False, False)
-    changes = [entry["changes"] for entry in log_entries if "corrected result" in entry["event"]]
-    assert ["weight 0" in text and "test files" in text for text in changes] == [True] * warnings

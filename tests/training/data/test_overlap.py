@@ -32,10 +32,8 @@ def windows(chats, length, width=4):
     return [chat(*range(start, start + width)) for start in starts]
 
 
-def split(documents, *validation, separates=True):
-    return Split.of(
-        documents, validation, keep_repeats=True, size=HeldOutSize(0.1, 32 << 10), separates=separates
-    )
+def split(documents, *validation):
+    return Split.of(documents, validation, keep_repeats=True, size=HeldOutSize(0.1, 32 << 10))
 
 
 def test_the_windows_of_a_chat_stay_on_one_side():
@@ -44,14 +42,14 @@ def test_the_windows_of_a_chat_stay_on_one_side():
     assert set(result.held_out.reshape(30, 9).sum(1)) == {0, 9}
     assert (result.overlap.trained, result.overlap.copies) == (0, pytest.approx(3, abs=0.1))
     assert 0.09 < result.held_out_share < 0.15
-    assert split(documents, separates=False).overlap.trained > 0.8
     random.Random(0).shuffle(documents)
     assert set(split(documents).unseen) == set(result.unseen)
 
 
 def test_the_windows_of_a_text_stay_on_one_side():
     documents = [Text(story(n)[start : start + 900]) for n in range(30) for start in range(0, 1500, 300)]
-    assert split(documents).overlap.trained == 0 < split(documents, separates=False).overlap.trained
+    assert split(documents).overlap.trained == 0
+    assert split(documents[::2], *documents[1::2]).overlap.trained > 0
 
 
 def test_one_long_chat_is_divided_and_its_overlap_measured():

@@ -13,7 +13,6 @@ from gossamer.training.data.loading.user_data import UserData
 from gossamer.training.data.prepared import conversion
 from gossamer.training.data.prepared.lines import PART_CHARACTERS_MAX, line_of, parse_document
 from gossamer.training.data.read_report import ReadReport
-from gossamer.training.data.reading_rules import CURRENT_RULES
 from gossamer.training.data.shards import documents as shards
 from gossamer.training.data.shards.documents import ShardedData
 from tests.node.shared_data.written import write_records
@@ -30,7 +29,7 @@ DOCUMENTS = [
 
 
 def location(path):
-    return DataLocation(path, rules=CURRENT_RULES, has_unified_reader=True, economizes_downloads=False)
+    return DataLocation(path)
 
 
 def prose(seed, lines):

@@ -1,4 +1,4 @@
-"""Corpora are read in the layouts in which they are published. Earlier recipes read them as they always did."""
+"""Corpora are read in the layouts in which they are published."""
 
 import bz2
 import gzip
@@ -18,7 +18,6 @@ from gossamer.training.data.loading.corpus_files import SERIES_PROBES
 from gossamer.training.data.loading.location import DataLocation
 from gossamer.training.data.loading.user_data import UserData
 from gossamer.training.data.read_report import ReadReport
-from gossamer.training.data.reading_rules import CURRENT_RULES, FOURTH_RULES, THIRD_RULES
 from gossamer.training.data.splits.held_out import Split
 from tests.node.shared_data.written import write_records
 from tests.training.both_readers import read_both_ways
@@ -76,11 +75,6 @@ def test_the_founder_and_those_who_download_the_files_learn_only_the_texts(tmp_p
     assert learned(write_records(tmp_path / "home", source, own), source) == sorted(TEXTS)
 
 
-def test_earlier_recipes_keep_their_documents(tmp_path):
-    write(tmp_path, {name: LAYOUTS[name] for name in ("AA/wiki_00", "stories.txt", "vi.jsonl.xz")})
-    assert learned(tmp_path, "text", rules=THIRD_RULES) == [STORIES.decode(), LINES.decode()]
-
-
 def test_a_long_series_of_files_is_read_alike(tmp_path):
     count = SERIES_PROBES + 2
     write(tmp_path, {f"wiki_{number}": LINES for number in range(count)})
@@ -130,28 +124,23 @@ def test_what_cannot_be_read_has_a_way_forward(tmp_path, files, advice):
 )
 def test_splits_are_found_under_any_suffix(tmp_path, names):
     write(tmp_path, dict.fromkeys(names, b"text"))
-
-    def held_out(rules):
-        readers = UserData("text", DataLocation(tmp_path, rules=rules), ReadReport()).readers()
-        return [file.name for split, reader in readers if split == "validation" for file in reader.files]
-
-    assert held_out(CURRENT_RULES) == [names[1]]
-    assert held_out(THIRD_RULES) == []
+    readers = UserData("text", DataLocation(tmp_path), ReadReport()).readers()
+    assert [file.name for split, reader in readers if split == "validation" for file in reader.files] == [
+        names[1]
+    ]
 
 
-@pytest.mark.parametrize(
-    ("rules", "stride", "share"), [(CURRENT_RULES, 50, 1), (CURRENT_RULES, 300, 0), (THIRD_RULES, 50, 0)]
-)
-def test_overlap_is_found_without_punctuation(rules, stride, share):
+@pytest.mark.parametrize(("stride", "share"), [(50, 1), (300, 0)])
+def test_overlap_is_found_without_punctuation(stride, share):
     text = "".join(random.Random(0).choices("กขคงจฉชซญดตถทนบปผพมยรลวสหอ", k=30_000))
     windows = [Text(text[at : at + 300]) for at in range(0, len(text), stride)]
     # The excerpt at the very beginning of a window is in no other.
-    assert Split.of(windows, rules=rules).overlap.trained == pytest.approx(share, abs=0.1)
+    assert Split.of(windows).overlap.trained == pytest.approx(share, abs=0.1)
 
 
-def remarks(folder, source, rules=CURRENT_RULES):
+def remarks(folder, source):
     report = ReadReport()
-    list(UserData(source, DataLocation(folder, rules=rules), report).documents(report))
+    list(UserData(source, DataLocation(folder), report).documents(report))
     return "; ".join(report.remarks())
 
 
@@ -177,10 +166,10 @@ COPIES = {
 
 
 @pytest.mark.parametrize("name", COPIES)
-def test_a_copy_of_the_test_split_is_not_learned_or_else_reported(tmp_path, name):
+def test_a_copy_of_the_test_split_is_not_learned(tmp_path, name):
     write(tmp_path, {"train.jsonl": LINES, "test.jsonl": SECRET, name: COPIES[name]})
     assert learned(tmp_path, "jsonl") == sorted(TEXTS)
-    assert f"copy of a validation or test file: {name}" in remarks(tmp_path, "jsonl", FOURTH_RULES)
+    assert name in remarks(tmp_path, "jsonl")
 
 
 def test_the_only_training_file_is_learned_even_if_it_is_a_copy(tmp_path):
@@ -195,13 +184,6 @@ def test_only_the_sentences_of_a_leipzig_corpus_are_learned(tmp_path):
     write(tmp_path, {"vie_news_10K-sentences.txt": sentences, **tables})
     assert learned(tmp_path, "text") == ["".join(TEXTS)]
     assert "4 index tables" in remarks(tmp_path, "text")
-    assert "only an index table" in remarks(tmp_path, "text", FOURTH_RULES)
-
-
-def test_earlier_recipes_report_the_wet_headers_that_they_learn(tmp_path):
-    write(tmp_path, {"0.warc.wet": WET.encode()})
-    assert learned(tmp_path, "text", rules=FOURTH_RULES) == [WET]
-    assert "WARC headers are learned" in remarks(tmp_path, "text", FOURTH_RULES)
 
 
 @pytest.mark.parametrize(("name", "pack"), [("urlsf_subset00-1_data.xz", lzma.compress), ("data", bytes)])

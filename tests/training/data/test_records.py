@@ -27,8 +27,7 @@ from gossamer.training.data.parsing.record_formats import NAMES
 from gossamer.training.data.parsing.record_values import UnusableExample
 from gossamer.training.data.parsing.records import PreferenceData, RecordReader, record_of
 from gossamer.training.data.parsing.structured_files import StructuredFiles
-from gossamer.training.data.read_report import Correction, ReadReport, SkipReason
-from gossamer.training.data.reading_rules import RULES_BY_VERSION
+from gossamer.training.data.read_report import ReadReport, SkipReason
 from tests.training.both_readers import read_both_ways
 
 USER, ASSISTANT = {"role": "user", "content": "Why?"}, {"role": "assistant", "content": "So."}
@@ -43,18 +42,16 @@ TOOLS = json.dumps([{"type": "function", "function": FUNCTION}])
 CALL = ToolCall("weather", '{"town": "Köln"}')
 
 
-def convert(record, columns="", reader=2):
+def convert(record, columns=""):
     report = ReadReport()
     mapping = Columns.parse(filter(None, columns.split(",")))
-    return RecordReader(mapping, RULES_BY_VERSION[reader], report).document(record), report
+    return RecordReader(mapping, report).document(record), report
 
 
-def read(path, columns=(), reader=2):
+def read(path, columns=()):
     read_both_ways(path, columns=Columns.parse(columns))
     report = ReadReport()
-    files = StructuredFiles(
-        path, find_files(path, None, report), Columns.parse(columns), RULES_BY_VERSION[reader]
-    )
+    files = StructuredFiles(path, find_files(path, None, report), Columns.parse(columns))
     return list(files.documents(report)), report
 
 
@@ -144,7 +141,6 @@ def test_openai_tool_calls_are_kept(content, arguments):
     result = ChatMessage("tool", '{"rain": 0}', tool_call_id="c1")
     assert document == Conversation((QUESTION, called, result, ANSWER), TOOLS, '{"a": 1}')
     assert not report.ignored
-    assert Correction.TOOLS.value in report.corrections
     assert convert(record_of(document))[0] == document
 
 
@@ -256,8 +252,8 @@ def test_preference_data_is_refused_with_advice_that_works(tmp_path, record, tra
 
 def test_bad_answers_among_unlabelled_records_are_left_out(tmp_path):
     bad = {"prompt": "Why?", "completion": "No.", "label": False}
-    documents, report = read(write_lines(tmp_path / "a.jsonl", [record_of(TALK), bad]), reader=1)
-    assert (documents, report.corrections) == ([TALK], [Correction.LABELS.value])
+    documents, report = read(write_lines(tmp_path / "a.jsonl", [record_of(TALK), bad]))
+    assert documents == [TALK]
     assert report.skipped == "1 answer that its label marks as bad (a.jsonl line 2)"
     with pytest.raises(PreferenceData, match=r"line 2: .* KTO"):
         read(write_lines(tmp_path / "a.jsonl", [bad | {"label": True}, bad]))
@@ -282,10 +278,9 @@ def test_preference_file_among_others_is_left_out_by_name(tmp_path):
         ({"question": "Why?", "answer": "So.", "context": "c"}, "ignore=context", TALK, ["context"]),
     ],
 )
-@pytest.mark.parametrize("reader", [1, 2])
-def test_mapping_takes_precedence_over_the_usual_names(record, columns, expected, ignored, reader):
-    document, report = convert(record, columns, reader)
-    assert (document, list(report.ignored), report.corrections) == (expected, ignored, [])
+def test_mapping_takes_precedence_over_the_usual_names(record, columns, expected, ignored):
+    document, report = convert(record, columns)
+    assert (document, list(report.ignored)) == (expected, ignored)
 
 
 def test_mapped_column_must_exist(tmp_path):
@@ -309,21 +304,7 @@ def test_invalid_mapping_is_explained(text, expected):
         Columns.parse(text.split(","))
 
 
-@pytest.mark.parametrize(
-    ("record", "text"),
-    [
-        ({"instruction": "a", "output": "b", "text": "### a b"}, b"### a b"),
-        ({"prompt": "a", "completion": "b", "input": "c", "reasoning": "d"}, b"ab"),
-        ({"messages": [USER | {"id": 1}, ASSISTANT | {"weight": 1}]}, b"user: Why?\nassistant: So.\n"),
-        ({"conversations": [USER, ASSISTANT], "text": "a"}, b"a"),
-    ],
-)
-def test_existing_runs_read_plain_records_as_before(record, text):
-    document, report = convert(record, reader=1)
-    assert (document_bytes(document), report.corrections) == (text, [])
-
-
-def test_new_runs_prefer_a_question_and_answer_to_their_rendered_text():
+def test_a_question_and_answer_are_preferred_to_their_rendered_text():
     assert convert({"instruction": "Why?", "output": "So.", "text": "### Why? So."})[0] == TALK
 
 

@@ -32,34 +32,14 @@ def read(path: Path, without: Path | None = None) -> tuple[list[str], ReadReport
     return documents, report
 
 
-@pytest.mark.parametrize(
-    "encoding",
-    ["utf-8", "utf-8-sig", "utf-16", "utf-16-le", "utf-16-be", "utf-32", "utf-32-le", "utf-32-be", "cp1252"],
-)
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
 @pytest.mark.parametrize("newline", ["\n", "\r\n", "\r"])
 def test_text_is_the_same_in_every_encoding(tmp_path: Path, encoding: str, newline: str) -> None:
     file = tmp_path / "a.txt"
     file.write_text(GERMAN, encoding, newline=newline)
     documents, report = read(file)
     assert documents == [GERMAN]
-    assert ("Windows-1252: a.txt" in report.summary("")) == (encoding == "cp1252")
     assert not report.skipped
-
-
-def test_non_western_code_pages_are_skipped(tmp_path: Path) -> None:
-    for name, text, encoding in [
-        ("russian", "Сегодня утром шёл дождь, и река поднялась.\n", "cp1251"),
-        ("chinese", "今天早上下雨，河水上涨了。\n", "gb18030"),
-        ("japanese", "今朝は雨が降って、川が増えました。\n", "shift-jis"),
-        ("polish", "Każda nieszczęśliwa rodzina jest nieszczęśliwa na swój sposób, mówił.\n", "cp1250"),
-    ]:
-        (tmp_path / f"{name}.txt").write_text(text * 20, encoding)
-        (tmp_path / f"{name}-utf-8.txt").write_text(text * 20, "utf-8")
-    documents, report = read(tmp_path)
-    assert len(documents) == 4
-    assert report.skipped == (
-        "4 files in unknown encodings: save them as UTF-8 (chinese.txt, japanese.txt, polish.txt and 1 more)"
-    )
 
 
 @pytest.mark.parametrize(
@@ -77,16 +57,6 @@ def test_non_text_formats_get_specific_advice(tmp_path: Path, name: str, advice:
     with pytest.raises(DataError, match="no text") as caught:
         read(tmp_path)
     assert advice in caught.value.fix
-
-
-def test_a_damaged_character_does_not_turn_utf_8_into_another_encoding(tmp_path: Path) -> None:
-    file = tmp_path / "a.txt"
-    file.write_bytes(GERMAN.encode() + b"caf\xe9\n")
-    documents, report = read(file)
-    assert documents == [GERMAN + "caf\N{REPLACEMENT CHARACTER}\n"]
-    assert "with damaged characters: a.txt" in report.summary("")
-    file.write_text("a lone \N{REPLACEMENT CHARACTER} that was there before\n", "utf-8")
-    assert "damaged" not in read(file)[1].summary("")
 
 
 def test_a_file_may_grow_while_it_is_read(tmp_path: Path) -> None:
@@ -126,8 +96,9 @@ def test_non_text_files_are_reported(tmp_path: Path) -> None:
     os.mkfifo(tmp_path / "pipe")
     documents, report = read(tmp_path)
     assert len(documents) == 2
-    assert "7 non-text files (" in report.skipped
-    assert "and 4 more" in report.skipped
+    assert "6 non-text files (" in report.skipped
+    assert "and 3 more" in report.skipped
+    assert "-t UTF-8 (z.txt)" in report.skipped
     assert "2 empty files (blank, empty)" in report.skipped
     assert "1 damaged file (torn.gz)" in report.skipped
     assert "1 file that cannot be opened (gone)" in report.skipped

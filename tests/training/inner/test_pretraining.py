@@ -10,7 +10,6 @@ import trio
 from msgspec.structs import replace
 
 from gossamer.node.base.base import spec_based_on
-from gossamer.training.spec.recipe_rules import LATEST
 from gossamer.training.spec.run_spec import parse_run_spec
 from tests.devices.runs import Run, relative_error
 from tests.training.inner.muon_loop import MuonLoop
@@ -26,13 +25,13 @@ optimizer = {{ kind = "muon", warmup_steps = 5, adamw_learning_rate = 0.01 }}
 """
 
 
-def make_run(folder, *, tied, recipe=LATEST):
+def make_run(folder, *, tied):
     base, data, config = folder / "base", folder / "data.jsonl", CONFIGS["llama"]()
     save_model(base, "llama")
     config.tie_word_embeddings = tied
     transformers.LlamaForCausalLM(config).save_pretrained(base)
     data.write_text("".join(json.dumps({"text": f"file {n} line {n * n}"}) + "\n" for n in range(1000)))
-    return Run(trio.run(spec_based_on, parse_run_spec(f"{SPEC}recipe = {recipe}"), base), base, data)
+    return Run(trio.run(spec_based_on, parse_run_spec(SPEC), base), base, data)
 
 
 @pytest.mark.sweep
@@ -48,11 +47,10 @@ def test_the_loss_is_that_of_a_plain_loop(tmp_path, tied):
         assert relative_error(trainer.task.model.lm_head.weight, loop.model.lm_head.weight) < 0.05
 
 
-def test_an_untied_head_stays_with_muon_in_earlier_runs(tmp_path):
-    old, new = (make_run(tmp_path, tied=False, recipe=each).trainer("cpu") for each in (3, LATEST))
-    sizes = [len(each._optimizer.state["muon_momentum"]) for each in (old, new)]
-    assert sizes[0] - sizes[1] == new.task.model.lm_head.weight.numel()
-    assert old.layout.digest == new.layout.digest
+def test_an_untied_head_is_kept_from_muon(tmp_path):
+    tied, untied = (make_run(tmp_path / str(each), tied=each).trainer("cpu") for each in (True, False))
+    assert len(tied._optimizer.state["muon_momentum"]) == len(untied._optimizer.state["muon_momentum"])
+    assert tied.layout.digest != untied.layout.digest
 
 
 def test_the_rate_and_the_unclipped_gradient_norm_are_reported(tmp_path):

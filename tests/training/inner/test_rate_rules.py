@@ -1,4 +1,4 @@
-"""Default learning rates and optimizers follow the model, the run and the recipe."""
+"""Default learning rates and optimizers follow the model and the run."""
 
 import pytest
 
@@ -10,17 +10,14 @@ from gossamer.training.inner.rate_rules import (
     rate_factors_in_run,
     tuning_rate,
 )
-from gossamer.training.spec.recipe_rules import LATEST
 from gossamer.training.spec.run_spec import SpecError, parse_run_spec
 from gossamer.training.spec.sections import AdamWSpec, WhitenedSpec
 
 DEEP = ModelScale(magnitude=0.19, width=576, layers=30)
 
 
-def spec_of(recipe, more="[model.lora]"):
-    return parse_run_spec(
-        f'name = "a"\nrecipe = {recipe}\n[model]\nkind = "huggingface"\ncontext = 64\n{more}'
-    )
+def spec_of(more="[model.lora]"):
+    return parse_run_spec(f'name = "a"\n[model]\nkind = "huggingface"\ncontext = 64\n{more}')
 
 
 @pytest.mark.parametrize(
@@ -39,11 +36,8 @@ def test_rate_follows_the_weights_and_the_batch_within_bounds(magnitude, width, 
     assert rate_factors(ModelScale(magnitude, width, 6), step_tokens=tokens).adamw == pytest.approx(factor)
 
 
-def test_depth_lowers_the_rate_only_for_adapters_of_recipe_3():
-    old, full, new = (
-        rate_factors_in_run(spec, DEEP).adamw for spec in (spec_of(2), spec_of(3, ""), spec_of(3))
-    )
-    assert old == full == 12 > new
+def test_depth_lowers_the_rate_only_for_adapters():
+    assert rate_factors_in_run(spec_of(""), DEEP).adamw == 12 > rate_factors_in_run(spec_of(), DEEP).adamw
 
 
 def test_long_runs_and_small_batches_get_lower_whitened_rates():
@@ -57,13 +51,12 @@ def test_long_runs_and_small_batches_get_lower_whitened_rates():
     assert large.b > usual.b
 
 
-@pytest.mark.parametrize(("batch", "ratio"), [(1, 0.5**0.25), (2, 1), (8, 2**0.5), (64, 2**0.5)])
-def test_recipe_4_scales_the_whitened_rates_with_steps_of_any_size(batch, ratio):
-    old, new = (
-        rate_factors_in_run(spec_of(recipe, f"[model.lora]\n[train]\nbatch = {batch}"), DEEP)
-        for recipe in (3, 4)
+@pytest.mark.parametrize(("batch", "ratio"), [(1, 0.5**0.25), (8, 2**0.5), (32, 2), (64, 2)])
+def test_the_whitened_rates_grow_with_steps_of_any_size(batch, ratio):
+    usual, scaled = (
+        rate_factors_in_run(spec_of(f"[model.lora]\n[train]\nbatch = {each}"), DEEP) for each in (2, batch)
     )
-    assert (new.a, new.b, new.adamw) == pytest.approx((ratio * old.a, ratio * old.b, old.adamw))
+    assert (scaled.a, scaled.b) == pytest.approx((ratio * usual.a, ratio * usual.b))
 
 
 def test_layers_are_counted_without_their_experts():
@@ -74,22 +67,21 @@ def test_layers_are_counted_without_their_experts():
     assert count_layers(["fc1.lora_A", "fc2.lora_A"]) == 1
 
 
-def test_recipe_3_whitens_adapters_unless_the_spec_asks_for_adamw():
-    assert spec_of(3).optimizer == WhitenedSpec()
-    assert isinstance(spec_of(3, "").optimizer, AdamWSpec)
-    assert spec_of(3, '[model.lora]\n[optimizer]\nkind = "adamw"').optimizer == spec_of(2).optimizer
+def test_adapters_are_whitened_unless_the_spec_asks_for_adamw():
+    assert isinstance(spec_of().optimizer, WhitenedSpec)
+    assert isinstance(spec_of("").optimizer, AdamWSpec)
+    assert isinstance(spec_of('[model.lora]\n[optimizer]\nkind = "adamw"').optimizer, AdamWSpec)
 
 
-@pytest.mark.parametrize(("recipe", "lora"), [(2, "[model.lora]"), (3, "")])
-def test_whitening_needs_adapters_and_recipe_3(recipe, lora):
+def test_whitening_needs_adapters():
     with pytest.raises(SpecError, match="whitened needs"):
-        spec_of(recipe, f'{lora}\n[optimizer]\nkind = "whitened"')
+        spec_of('[optimizer]\nkind = "whitened"')
 
 
-@pytest.mark.parametrize(("width", "ratio"), [(16, 2), (64, 2), (96, 4 / 3), (128, 1), (4096, 1)])
-def test_only_narrow_models_get_a_higher_rate_for_b_than_in_recipe_4(width, ratio):
-    old, new = (rate_factors_in_run(spec_of(recipe), ModelScale(0.03, width, 2)) for recipe in (4, LATEST))
-    assert (new.a, new.b, new.adamw) == pytest.approx((old.a, ratio * old.b, old.adamw))
+@pytest.mark.parametrize(("width", "ratio"), [(16, 2), (64, 2), (96, 4 / 3), (4096, 1)])
+def test_only_narrow_models_get_a_higher_rate_for_b(width, ratio):
+    usual, scaled = (rate_factors_in_run(spec_of(), ModelScale(0.03, each, 2)) for each in (128, width))
+    assert scaled.b == pytest.approx(ratio * usual.b)
 
 
 @pytest.mark.parametrize(("width", "rate"), [(48, 0.002), (128, 0.00078), (1280, 0.00012)])

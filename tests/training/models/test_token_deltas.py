@@ -8,7 +8,6 @@ import trio
 from msgspec import UNSET, structs
 
 from gossamer.node.base.base import spec_based_on
-from gossamer.node.home.disk import LocalDisk
 from gossamer.node.model.notes import log_model_notes
 from gossamer.node.model.service import facts_of
 from gossamer.training.chat.decoding import with_weights
@@ -19,7 +18,6 @@ from gossamer.training.models.definition.pretrained_config import PretrainedErro
 from gossamer.training.models.loading import embedding_rows
 from gossamer.training.models.tuning import tuned_checkpoint
 from gossamer.training.publish.model_folder import write_model
-from gossamer.training.spec.recipe_rules import LATEST
 from gossamer.training.spec.run_spec import parse_run_spec
 from gossamer.training.spec.sections import AdamWSpec
 from gossamer.training.spec.token_rows import pack_rows
@@ -39,9 +37,7 @@ def forget_tied_end(model):
 
 
 def new_spec(base, keys=""):
-    return trio.run(
-        spec_based_on, parse_run_spec(f"recipe = {LATEST}" + SPEC.format(lora=f"{LORA}\n{keys}")), base
-    )
+    return trio.run(spec_based_on, parse_run_spec(SPEC.format(lora=f"{LORA}\n{keys}")), base)
 
 
 def with_tokens(run, *tokens):
@@ -75,7 +71,7 @@ def test_new_run_trains_only_the_untrained_token(old_run, monkeypatch):
 
 def test_old_run_keeps_its_layout_and_names_the_token(old_run, tmp_path, log_entries):
     assert old_run.spec.model.lora.train_tokens is UNSET
-    trio.run(log_model_notes, facts_of(old_run.trainer("cpu").task), LocalDisk(tmp_path))
+    log_model_notes(facts_of(old_run.trainer("cpu").task))
     assert any("cannot learn '<|im_end|>'," in entry["event"] for entry in log_entries)
 
 
@@ -169,7 +165,7 @@ def with_rows(run, ids=ROWS):
     lora = structs.replace(run.spec.model.lora, train_rows=pack_rows(ids))
     optimizer = AdamWSpec(learning_rate=2e-4, warmup_steps=0, weight_decay=0, scale_with_weights=True)
     model = structs.replace(run.spec.model, lora=lora)
-    return replace(run, spec=structs.replace(run.spec, recipe=LATEST, model=model, optimizer=optimizer))
+    return replace(run, spec=structs.replace(run.spec, model=model, optimizer=optimizer))
 
 
 def test_only_the_listed_rows_are_trained(run):

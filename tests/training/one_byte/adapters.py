@@ -22,16 +22,14 @@ from gossamer.training.one_byte.adapter_learner import AdapterLearner
 from gossamer.training.one_byte.calibration import calibrate
 from gossamer.training.one_byte.subspace import Subspace
 from gossamer.training.one_byte.subspace_trainer import SubspaceTrainer
-from gossamer.training.spec.recipe_rules import LATEST
 from gossamer.training.spec.run_spec import RunSpec, parse_run_spec, run_id
 from tests.training.tiny_models import save_model
 
-SPEC = f"""
+SPEC = """
 name = "tiny-adapters"
-recipe = {LATEST}
-model = {{ kind = "huggingface", context = 32, lora = {{ rank = 8, alpha = 16, target_modules = "TARGETS" }} }}
-data = {{ source = "jsonl", held_out_bytes = 4096 }}
-train = {{ steps = 40, batch = 8 }}
+model = { kind = "huggingface", context = 32, lora = { rank = 8, alpha = 16, target_modules = "TARGETS" } }
+data = { source = "jsonl", held_out_bytes = 4096 }
+train = { steps = 40, batch = 8 }
 [one_byte]
 """
 TARGETS = {"gpt2": "c_fc,c_proj", "llama": "v_proj,o_proj,up_proj"}

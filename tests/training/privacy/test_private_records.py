@@ -96,7 +96,6 @@ def test_plain_text_is_refused(run, tmp_path):
 @pytest.mark.parametrize(
     ("old", "new", "named"),
     [
-        ("recipe = 6", "recipe = 5", "recipe = 6"),
         (", lora = { rank = 2 }", "", "model.lora"),
         ('"jsonl"', '"text"', "jsonl"),
         ("train.batch", "train.patience = 5\ntrain.batch", "train.patience"),

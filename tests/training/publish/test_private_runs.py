@@ -18,7 +18,6 @@ from gossamer.training.publish.model_folder import write_model
 from gossamer.training.publish.private_runs import KEY
 from gossamer.training.spec.earlier import PrivateRun
 from gossamer.training.spec.privacy import PrivacySpec
-from gossamer.training.spec.recipe_rules import LATEST
 from gossamer.training.spec.run_spec import parse_run_spec, run_id, spec_as_toml
 from tests.cli.commands.stored_runs import store_run
 from tests.training.inner.language_tasks import chats as chats
@@ -26,12 +25,11 @@ from tests.training.publish.cards import CARD
 from tests.training.publish.trained_tasks import LORA, trained_task
 from tests.training.tiny_models import edit_json, save_model
 
-SPEC = parse_run_spec(f"""
+SPEC = parse_run_spec("""
 name = "notes"
-recipe = {LATEST}
 init = "shared"
-model = {{ kind = "huggingface", name = "a/b", lora = {{ rank = 2 }} }}
-data = {{ source = "jsonl" }}
+model = { kind = "huggingface", name = "a/b", lora = { rank = 2 } }
+data = { source = "jsonl" }
 """)
 
 

@@ -127,21 +127,18 @@ def test_spare_room_holds_earlier_turns():
     assert [bytes(piece.tokens[:-1].tolist()) for piece in fitted.sequences] == [b"Su0a0u1a1", b"Su1a1u2a2"]
 
 
-def test_counts_are_cached_for_each_context_and_told_without_a_recipe(tmp_path):
+def test_counts_are_cached_for_each_context(tmp_path):
     documents = [Completion(f"{n}?" + "x" * 100 * (n < 3), "yes") for n in range(20)]
-    for context, told in ((50, "3 left out"), (None, "3 losing the start of the prompt")):
-        prepare(tmp_path, documents, ByteEncoder(), context)
-        location = DataLocation(
-            tmp_path / "a.jsonl", tmp_path / "cache", held_out=HeldOutSize(0.3, 1 << 20), context=context
-        )
-        encoder = ByteEncoder()
-        assert (
-            told
-            in TokenData.prepare("jsonl", location, encoder, held_out_bytes=1 << 20).length_warning(50)[0]
-        )
-        assert not encoder.documents
-        longer = TokenData.prepare("jsonl", replace(location, context=106), encoder, held_out_bytes=1 << 20)
-        assert longer.length_warning(106) is None
+    prepare(tmp_path, documents, ByteEncoder(), 50)
+    location = DataLocation(
+        tmp_path / "a.jsonl", tmp_path / "cache", held_out=HeldOutSize(0.3, 1 << 20), context=50
+    )
+    encoder = ByteEncoder()
+    cached = TokenData.prepare("jsonl", location, encoder, held_out_bytes=1 << 20)
+    assert "3 left out" in cached.length_warning(50)[0]
+    assert not encoder.documents
+    longer = TokenData.prepare("jsonl", replace(location, context=106), encoder, held_out_bytes=1 << 20)
+    assert longer.length_warning(106) is None
 
 
 def test_data_of_which_nothing_fits_is_refused(tmp_path):

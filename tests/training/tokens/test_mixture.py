@@ -19,7 +19,7 @@ def mixed(tmp_path, monkeypatch):
         path = tmp_path / f"{number}{suffix}"
         path.write_bytes(encoded(range(10_000 * number, 10_000 * number + count), suffix))
         cache, held_out = tmp_path / str(number), HeldOutSize(0.1, 1500)
-        return DataLocation(path, cache, held_out=held_out, has_unified_reader=True, **options)
+        return DataLocation(path, cache, held_out=held_out, **options)
 
     def member(first, *others, state=None):
         sources = tuple(

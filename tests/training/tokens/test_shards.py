@@ -26,7 +26,6 @@ from gossamer.training.data.shards.documents import ShardedData
 from gossamer.training.data.shards.lines import text_between, whole_lines
 from gossamer.training.inner.tasks import ShardedTextTask, TextTask, load_data
 from gossamer.training.inner.trainer import Trainer
-from gossamer.training.spec.recipe_rules import LATEST
 from gossamer.training.spec.run_spec import spec_from_fields
 from gossamer.training.tokens import preview
 from gossamer.training.tokens.run_rules import with_run_rules
@@ -114,7 +113,7 @@ def test_plain_text_is_cut_between_lines(tmp_path, home, encoding):
     assert sorted("".join(texts).split("\n")) == sorted(story(1, 600).split("\n"))
 
 
-def test_small_data_is_read_as_in_earlier_recipes(tmp_path, home):
+def test_small_data_is_read_alike_with_and_without_notes(tmp_path, home):
     path = write(tmp_path, range(SMALL))
     new, old = Member(home, path), Member(home, DataLocation(path))
     assert type(new.reader) is not type(old.reader)
@@ -277,14 +276,17 @@ def test_the_loader_works_ahead_and_waits_out_an_outage(monkeypatch):
     assert attempts == {1: 3, 2: 3, 9: len(RETRY_PAUSES_S) + 1}
 
 
-def gpt_run(recipe=LATEST):
-    fields = {"name": "a", "recipe": recipe, "data": {"source": "jsonl"}, "train": {"batch": 2}}
+def gpt_run(sampling="disjoint"):
+    fields = {"name": "a", "data": {"source": "jsonl"}, "train": {"batch": 2, "sampling": sampling}}
     return spec_from_fields(fields, origin="")
 
 
-@pytest.mark.parametrize(("recipe", "kind"), [(2, TextTask), (3, ShardedTextTask)])
-def test_the_gpt_trains_on_shards_and_resumes_exactly(tmp_path, home, recipe, kind):
-    spec, location = gpt_run(recipe), DataLocation(write(tmp_path, range(LARGE)), cache=home, may_shard=True)
+@pytest.mark.parametrize(("sampling", "kind"), [("independent", TextTask), ("disjoint", ShardedTextTask)])
+def test_the_gpt_trains_on_shards_and_resumes_exactly(tmp_path, home, sampling, kind):
+    spec, location = (
+        gpt_run(sampling),
+        DataLocation(write(tmp_path, range(LARGE)), cache=home, may_shard=True),
+    )
     one, other = (Trainer.build(spec, load_data(spec, location), device="cpu") for _ in range(2))
     assert type(one.task) is kind
     before = one.evaluate(bytes_max=500)

@@ -8,7 +8,6 @@ from tokenizers.processors import TemplateProcessing
 
 from gossamer.training.data.batches.windows import IGNORE_INDEX
 from gossamer.training.data.loading.location import DataLocation
-from gossamer.training.data.reading_rules import CURRENT_RULES, THIRD_RULES
 from gossamer.training.data.splits.held_out import HeldOutSize
 from gossamer.training.models.pretrained import Pretrained
 from gossamer.training.tokens.member_tokens import TokenRequest
@@ -29,16 +28,16 @@ def test_the_start_token_is_repeated_and_the_targets_stay_the_same(tmp_path, met
     book.write_text("".join(f"file {number} line\n" for number in range(200)))
     location = DataLocation(book, tmp_path / "cache", context=CONTEXT, held_out=HeldOutSize(0, 4096))
 
-    def read(rules, part=None):
-        request = TokenRequest(replace(location, rules=rules), 4096, part, CONTEXT, 1, b"")
+    def read(context, part=None):
+        request = TokenRequest(replace(location, context=context), 4096, part, CONTEXT, 1, b"")
         sequences = getattr(request, method)("text", encoder).sequences
         rows = sequences.select(np.arange(len(sequences)))
         return rows.tokens[:, 0] == start, sorted(rows.targets[rows.targets != IGNORE_INDEX])
 
-    old_starts, old_targets = read(THIRD_RULES)
-    starts, targets = read(CURRENT_RULES)
+    old_starts, old_targets = read(None)
+    starts, targets = read(CONTEXT)
     assert old_starts.sum() == 1
     assert starts.all()
     assert targets == old_targets
     if method == "open":
-        assert read(CURRENT_RULES, part=(2, 3))[0].all()
+        assert read(CONTEXT, part=(2, 3))[0].all()

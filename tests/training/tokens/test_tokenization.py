@@ -9,7 +9,6 @@ import json
 from collections.abc import Iterator
 from pathlib import Path
 
-import numpy as np
 import pytest
 import tokenizers
 import transformers
@@ -237,15 +236,12 @@ def test_formatted_prompt_stays_as_it_is(tmp_path: Path, template: str, prompt: 
     with contextlib.closing(encoder_of(tmp_path, TEMPLATES[template])) as encoder:
         assert decoded(encoder, Completion(prompt, "line"))[0] == f"{prompt}line<|im_end|>"
         formatted, bare = encoder.encode([Completion(prompt, "line"), Completion("file?", "line")])
-    assert (formatted.is_chat, formatted.is_converted, bare.is_converted) == (True, False, True)
+    assert formatted.is_chat
+    assert bare.is_chat
 
 
-@pytest.mark.parametrize("reader_corrects", [False, True])
-def test_turns_replace_the_tokens_of_a_release_with_one_warning(
-    tmp_path: Path, log_entries, reader_corrects
-) -> None:
+def test_a_cache_of_another_revision_is_rebuilt(tmp_path: Path) -> None:
     records = [{"prompt": f"file {n}?", "completion": "line"} for n in range(30)]
-    records += [{"question": "file?", "answer": "line", "system": "line"}] * reader_corrects
     (tmp_path / "a.jsonl").write_text("".join(json.dumps(record) + "\n" for record in records))
     location = DataLocation(tmp_path / "a.jsonl", cache=tmp_path / "cache")
     with (
@@ -257,11 +253,8 @@ def test_turns_replace_the_tokens_of_a_release_with_one_warning(
         released = copy.copy(plain)
         released.digest, released.revision = encoder.digest, ""
         old = TokenData.prepare("jsonl", location, released, held_out_bytes=4096)
-        log_entries.clear()
         new, again = (TokenData.prepare("jsonl", location, encoder, held_out_bytes=4096) for _ in range(2))
-        (warning,) = [entry for entry in log_entries if "corrected result" in entry["event"]]
         back = TokenData.prepare("jsonl", location, plain, held_out_bytes=4096)
-    assert "plain_completions = true" in str(warning)
     assert back.counts(64) == old.counts(64) != new.counts(64) == again.counts(64)
     assert (new.has_chats, new.has_plain_completions, back.has_plain_completions) == (True, False, True)
 
@@ -295,13 +288,6 @@ def test_special_tokens_appear_once_and_a_base_model_stops_after_its_turn(tmp_pa
             "<|im_end|>",
             "</s>",
         ]
-        for text, is_doubled in (
-            ("<s><s>file", True),
-            ("file</s>\n</s>", True),
-            ("<s>file</s><s>line</s>", False),
-        ):
-            tokens = np.array(encoder.tokenizer.encode(text, add_special_tokens=False).ids)
-            assert encoder.has_doubled_tokens(tokens) == is_doubled
 
 
 def test_tool_template_is_used_for_tools_and_the_date_is_fixed(tmp_path: Path) -> None:

@@ -5,14 +5,15 @@ from __future__ import annotations
 import os
 import re
 from collections.abc import Callable, Iterator
-from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import NamedTuple
 
 from pathspec.patterns.gitignore.basic import GitIgnoreBasicPattern
 
-from gossamer.common.user_text import detect_encoding
+from gossamer.common.user_text import UndecodableText, decode_text
+from gossamer.training.data.documents import DataError
+from gossamer.training.data.read_report import printable_name
 
 IGNORE_FILE = ".gitignore"
 RULES_BYTES_MAX = 1 << 20
@@ -126,9 +127,17 @@ def _excludes(top: Path) -> Iterator[Path]:
 
 
 def _read(path: Path) -> str:
-    with suppress(OSError, ValueError):
-        if path.is_file():
-            with path.open("rb") as file:
-                content = file.read(RULES_BYTES_MAX)
-            return content.decode(detect_encoding(content[:4096]), "surrogateescape").removeprefix("\ufeff")
-    return ""
+    """Git compares bytes, so any code page will do. Raises DataError, because lost rules could expose files."""
+    try:
+        if not path.is_file():
+            return ""
+        with path.open("rb") as file:
+            return decode_text(file.read(RULES_BYTES_MAX), "surrogateescape")
+    except UndecodableText as error:
+        raise DataError(
+            f"cannot read {printable_name(path)}: {error}",
+            why="it says which files are not data",
+            fix=error.fix(path),
+        ) from error
+    except (OSError, ValueError):
+        return ""

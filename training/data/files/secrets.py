@@ -6,7 +6,7 @@ import os
 import re
 
 from gossamer.common.private_keys import holds_private_key
-from gossamer.common.user_text import detect_encoding
+from gossamer.common.user_text import decode_sample
 from gossamer.training.data.read_report import SkipReason
 
 EXAMINED_BYTES_MAX = 64 << 10
@@ -51,7 +51,7 @@ def secret_in(path: str, size: int, names: tuple[str, ...]) -> SkipReason | None
         return None
     with open(path, "rb", buffering=0) as file:
         content = file.read(size)
-    text = content.decode(detect_encoding(content[:4096]), "replace").removeprefix("\ufeff")
+    text = decode_sample(content)
     if not names[0].lower().endswith(_RECORDS) and holds_private_key(text):
         return SkipReason.PRIVATE_KEY
     is_named = any(_is_named_like_credentials(os.path.basename(name).lower(), text) for name in names)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import copy
 import re
 from abc import ABC, abstractmethod
 from collections.abc import Iterator
@@ -10,17 +9,19 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import NamedTuple, TextIO
 
+from gossamer.common.user_text import UndecodableText, text_stream
 from gossamer.training.data.documents import DECODE_TOKENS, DataError, Document, Text
 from gossamer.training.data.files.encodings import (
     BLOCK,
     READ_ERRORS,
     content_head,
     is_tar,
-    open_text,
-    sniff_file,
+    open_decompressed,
+    why_not_text,
 )
 from gossamer.training.data.files.folder_walk import walk
 from gossamer.training.data.files.separators import separated
+from gossamer.training.data.files.undecodable import UndecodableFiles
 from gossamer.training.data.read_report import ReadReport, SkipReason, printable_name
 
 SECTION_CHARACTERS = 1 << 20
@@ -61,6 +62,8 @@ class DataFile(NamedTuple):
     changed_ns: int
     detected_format: str | None = None
     """The format of its records, if the name does not end in it."""
+    encoding: str | None = None
+    """Set if it is known, and damaged bytes are to be replaced. Otherwise the file must decode without error."""
 
 
 def uncompressed_name(name: str) -> str:
@@ -90,32 +93,47 @@ def unreadable(path: Path, error: Exception) -> DataError:
 class TextFile:
     path: Path
     size: int
-    encoding: str
+    encoding: str | None = None
+    """As in ``DataFile``."""
 
     @classmethod
-    def detect(cls, file: DataFile, report: ReadReport) -> TextFile | None:
-        """Detect the encoding of ``file``. If it is not text, add the reason to ``report`` and return None."""
-        if file.size <= 0:
-            report.skip(SkipReason.EMPTY if file.size == 0 else SkipReason.NO_TEXT, file.name)
-            return None
+    def of(cls, file: DataFile) -> TextFile:
+        return cls(file.path, file.size, file.encoding)
+
+    @classmethod
+    def checked(cls, file: DataFile, report: ReadReport, undecodable: UndecodableFiles) -> TextFile | None:
+        """If ``file`` is not text or does not decode, add the reason to ``report`` and return None."""
         try:
-            detected = sniff_file(file.path, file.size)
+            reason = cls.of(file).why_not_text()
+        except UndecodableText as error:
+            undecodable.add(file.path, file.name, file.size, error, report)
+            return None
         except READ_ERRORS as error:
-            detected = SkipReason.of_failure(error)
-        if isinstance(detected, SkipReason):
-            report.skip(detected, file.name)
+            reason = SkipReason.of_failure(error)
+        if reason:
+            report.skip(reason, file.name)
             return None
-        if detected.suspected:
-            report.skip(SkipReason.CODE_PAGE, f"{file.name}, probably {detected.suspected}")
-            return None
-        if detected.encoding == "cp1252":
-            report.read_as_western(f'{file.name} with "{detected.sample}"' if detected.sample else file.name)
-        if detected.damaged:
-            report.repaired(file.name)
-        return cls(file.path, file.size, detected.encoding)
+        if file.encoding:
+            report.note(f"read as {file.encoding}, as when the run began", file.name)
+        return cls.of(file)
+
+    @classmethod
+    def to_examine(cls, file: DataFile) -> TextFile | None:
+        """Return a file whose text is never learned, so that it need not decode."""
+        return cls.checked(file._replace(encoding=file.encoding or "utf-8"), ReadReport(), UndecodableFiles())
+
+    def why_not_text(self) -> SkipReason | None:
+        """Raises UndecodableText, or another of ``READ_ERRORS``."""
+        if self.size <= 0:
+            return SkipReason.EMPTY if self.size == 0 else SkipReason.NO_TEXT
+        return why_not_text(self.path, self.size, *self._decoding)
 
     def open(self) -> TextIO:
-        return open_text(self.path, self.size, self.encoding)
+        return text_stream(open_decompressed(self.path, self.size), *self._decoding)
+
+    @property
+    def _decoding(self) -> tuple[str, str]:
+        return ("replace", self.encoding) if self.encoding else ("strict", "utf-8")
 
     def documents(self) -> Iterator[Text]:
         with self.open() as stream:
@@ -131,23 +149,16 @@ class TextFile:
 
 
 class FileSource(ABC):
-    """Files as a re-readable source of documents. Each file's encoding is detected only once."""
+    """Files as a re-readable source of documents. Each file is checked only once."""
 
     def __init__(self, root: Path, files: list[DataFile]) -> None:
         self._root = root
         self.files = files
         self._opened: dict[Path, TextFile | None] = {}
+        self.undecodable = UndecodableFiles()
 
     @abstractmethod
     def documents(self, report: ReadReport, *, required: bool = True) -> Iterator[Document]: ...
-
-    def used_files(self) -> Iterator[DataFile]:
-        """Yield the files that have a document. Raises DataError."""
-        for file in self.files:
-            alone = copy.copy(self)
-            alone.files = [file]
-            if any(True for _ in alone.documents(ReadReport(), required=False)):
-                yield file
 
     def _format_advice(self) -> str:
         if any(is_tar(content_head(file.path)) for file in self.files[:ADVICE_FILES_MAX]):
@@ -155,25 +166,33 @@ class FileSource(ABC):
         names = (file.name.lower() for file in self.files)
         return next((fix for name in names for suffixes, fix in FORMAT_ADVICE if name.endswith(suffixes)), "")
 
-    def _detect(self, file: DataFile, report: ReadReport) -> TextFile | None:
+    def _checked(self, file: DataFile, report: ReadReport) -> TextFile | None:
         if file.path not in self._opened:
-            self._opened[file.path] = TextFile.detect(file, report)
+            self._opened[file.path] = TextFile.checked(file, report, self.undecodable)
         return self._opened[file.path]
+
+    def _check_decoded(self) -> None:
+        self.undecodable.check(sum(file.size for file in self._opened.values() if file))
 
 
 class TextFiles(FileSource):
     def documents(self, report: ReadReport, *, required: bool = True) -> Iterator[Document]:
         """Yield the documents of every text file. Raises DataError if there are none and they are ``required``."""
         files_before = report.files
+        yield from self.convert(report)
+        self._check_decoded()
+        if required and report.files == files_before:
+            raise self.why_empty(report)
+
+    def convert(self, report: ReadReport) -> Iterator[Document]:
+        """Like ``documents``, without the checks that concern all files together."""
         for file in self.files:
-            if (text := self._detect(file, report)) is None:
+            if (text := self._checked(file, report)) is None:
                 continue
             try:
                 yield from _counted(self._texts(text, report), file, report)
             except READ_ERRORS as error:
                 raise unreadable(file.path, error) from error
-        if required and report.files == files_before:
-            raise self.why_empty(report)
 
     def _texts(self, file: TextFile, report: ReadReport) -> Iterator[Text]:
         for section in file.documents():

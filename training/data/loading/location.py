@@ -19,6 +19,8 @@ class DataLocation:
     exclude: Path | None = None
     """The node's home, which is never read as data."""
     columns: Columns = NO_COLUMNS
+    encodings: tuple[tuple[str, str], ...] = ()
+    """The ``DataFile.encoding`` of some files, by their names."""
     plain_completions: bool = False
     """The member's setting of that name."""
     held_out: HeldOutSize = A_TENTH

@@ -38,6 +38,8 @@ class UserData:
             )
         self.root = location.path
         self.files = prepared_files(location.path) or find_files(location.path, location.exclude, report)
+        if encodings := dict(location.encodings):
+            self.files = [file._replace(encoding=encodings.get(file.name)) for file in self.files]
         self._source = source
         self.location = location
 

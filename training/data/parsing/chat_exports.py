@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterable
-from contextlib import suppress
 
-from gossamer.training.data.files.encodings import HEAD_BYTES, READ_ERRORS, open_text
+from gossamer.common.user_text import decode_sample
+from gossamer.training.data.files.encodings import content_head
 from gossamer.training.data.files.text_files import DataFile
 from gossamer.training.data.parsing.record_values import UnusableExample
 
@@ -45,7 +45,5 @@ def as_chat_export(keys: Iterable[str]) -> UnusableExample | None:
 
 
 def is_whatsapp_export(file: DataFile) -> bool:
-    if file.size > 0:
-        with suppress(*READ_ERRORS), open_text(file.path, min(file.size, HEAD_BYTES), "utf-8") as stream:
-            return len(_WHATSAPP_LINE.findall(stream.read(HEAD_BYTES))) >= WHATSAPP_LINES_MIN
-    return False
+    head = decode_sample(content_head(file.path)) if file.size > 0 else ""
+    return len(_WHATSAPP_LINE.findall(head)) >= WHATSAPP_LINES_MIN

@@ -14,6 +14,7 @@ from gossamer.training.data.read_report import ReadReport, SkipReason, printable
 
 BROKEN_SHARE = 10
 """A file is rejected if more than one in this many examples is malformed."""
+CONVERT_FILE = "convert the file: iconv -f ENCODING -t UTF-8 FILE > NEW_FILE"
 
 
 class NoExamples(Exception):
@@ -66,7 +67,7 @@ class RecordTally:
         self.report.skip(error.reason, f"{self.name} {where}")
         self.first_skipped = self.first_skipped or f"{where}: {error}"
         self.fix = self.fix or error.fix
-        if error.reason is SkipReason.MALFORMED_EXAMPLE:
+        if error.reason in (SkipReason.MALFORMED_EXAMPLE, SkipReason.UNDECODABLE_PART):
             self.broken += 1
             self.first_broken = self.first_broken or f"{where}: {error}"
 
@@ -97,5 +98,5 @@ class RecordTally:
                 f"{pluralize(self.broken, 'example')}"
                 f" of {total:,} in {printable_name(self.name)} cannot be used, {self.first_broken}",
                 why="that many errors suggest a problem with the whole file",
-                fix="correct those examples, or remove them",
+                fix=self.fix if self.fix == CONVERT_FILE else "correct those examples, or remove them",
             )

@@ -89,6 +89,7 @@ class StructuredFiles(FileSource):
         records = RecordReader(self._columns, report)
         files_before = report.files
         yield from self.convert(records, report)
+        self._check_decoded()
         records.finish()
         if required and report.files == files_before:
             raise self.why_empty(report)
@@ -138,7 +139,7 @@ class StructuredFiles(FileSource):
         return False
 
     def _begins_with_text_line(self, file: DataFile) -> bool:
-        """A shortcut for corpora, because detecting the encoding of a compressed file reads all of it."""
+        """A shortcut for corpora, whose first line is enough."""
         if file.size <= 0 or file_format(file) not in JSON_FORMATS:
             return False
         try:
@@ -167,7 +168,7 @@ class StructuredFiles(FileSource):
         report = ReadReport()
         records = RecordReader(self._columns, report)
         try:
-            with closing(StructuredFiles(self._root, [], self._columns).entries(head, report)) as entries:
+            with closing(self.examined_entries(head)) as entries:
                 return next(_documents(head, islice(entries, PROBE_RECORDS), records, report))
         except PreferenceData:
             raise
@@ -175,14 +176,26 @@ class StructuredFiles(FileSource):
             return None
 
     def entries(self, file: DataFile, report: ReadReport) -> _Entries:
+        return self._entries(file, report, lambda: self._checked(file, report))
+
+    def examined_entries(self, file: DataFile) -> _Entries:
+        """Like ``entries``, for records that are never learned. They need not decode."""
+        return self._entries(file, ReadReport(), lambda: TextFile.to_examine(file))
+
+    def _entries(
+        self, file: DataFile, report: ReadReport, open_text: Callable[[], TextFile | None]
+    ) -> _Entries:
         kind = file_format(file)
         if kind is None:
             raise NoExamples(f"is not a {', '.join(FORMATS[:-1])} or {FORMATS[-1]} file")
         if kind not in TEXT_FORMATS:
             return _columnar(file, self._layout_of)
-        if (text := self._detect(file, report)) is None:
+        if (text := open_text()) is None:
             raise NoExamples
-        if kind in (".csv", ".tsv"):
+        return self.text_entries(text, file, report)
+
+    def text_entries(self, text: TextFile, file: DataFile, report: ReadReport) -> _Entries:
+        if file_format(file) in (".csv", ".tsv"):
             return _table(text, file.name, self._layout_of, report)
         return unwrapped(_json(text), self._layout_of, report)
 

@@ -18,6 +18,7 @@ import msgspec
 from gossamer.training.data.documents import Document, Text
 from gossamer.training.data.files.encodings import READ_ERRORS
 from gossamer.training.data.files.text_files import TextFiles, unreadable
+from gossamer.training.data.files.undecodable import UndecodableFiles
 from gossamer.training.data.loading.location import DataLocation
 from gossamer.training.data.loading.user_data import UserData
 from gossamer.training.data.parsing.record_formats import layout_of
@@ -50,11 +51,13 @@ def convert(source: Source, location: DataLocation, report: ReadReport) -> Itera
     data = UserData(source, location, report)
     if is_sharded(source, replace(location, may_shard=True), is_tokenized=True):
         records = RecordReader(location.columns, report)
-        for file in local_sources(data, report):
+        files, undecodable = local_sources(data, report), UndecodableFiles()
+        for file in files:
             try:
-                yield from _large_file(file, location, records, report)
+                yield from _large_file(file, location, records, undecodable, report)
             except READ_ERRORS as error:
                 raise unreadable(data.root / file.name, error) from error
+        undecodable.check(sum(file.size for file in files) - sum(undecodable.sizes.values()))
         records.finish()
         return
     data.report_plan(report)
@@ -85,17 +88,23 @@ def _batch(split: Split, suffix: str, lines: list[bytes], documents: list[Docume
 
 
 def _large_file(
-    file: SourceFile, location: DataLocation, records: RecordReader, report: ReadReport
+    file: SourceFile,
+    location: DataLocation,
+    records: RecordReader,
+    undecodable: UndecodableFiles,
+    report: ReadReport,
 ) -> Iterator[Batch]:
     assert file.local is not None
     if file.format == TEXT and file.is_read_in_place:
         return _batches(file.split, TEXTS, _text_pieces(file, location, report))
     if file.format == TEXT:
         texts = TextFiles(file.local.path, [file.local])
-        return _batches(file.split, TEXTS, texts.documents(report, required=False))
+        texts.undecodable = undecodable
+        return _batches(file.split, TEXTS, texts.convert(report))
     if file.is_read_in_place and (decoder := _decoder_for(file, location)):
         return _text_records(file, decoder, location, records, report)
     reader = StructuredFiles(file.local.path, [file.local], location.columns)
+    reader.undecodable = undecodable
     return _batches(file.split, RECORDS, reader.convert(records, report))
 
 
@@ -104,6 +113,8 @@ def _text_pieces(file: SourceFile, location: DataLocation, report: ReadReport) -
     reader = PieceReader(extent, None, location)
     for pieces in _ranges(extent.pieces, BATCH_BYTES // TEXT_PIECE_BYTES):
         yield from reader.documents(pieces)
+    if reader.tally.used:
+        reader.tally.check()
     report.add(reader.report.counts())
 
 

@@ -4,16 +4,14 @@ from __future__ import annotations
 
 import codecs
 from collections.abc import Generator, Iterable, Iterator, Sequence
-from functools import cache
 from pathlib import Path
 from typing import BinaryIO
 
 from gossamer.training.data.documents import Document, Text
-from gossamer.training.data.files.encodings import is_windows_1252
 from gossamer.training.data.files.separators import separated
 from gossamer.training.data.loading.location import DataLocation
 from gossamer.training.data.parsing.record_formats import Layout, layout_of
-from gossamer.training.data.parsing.record_tally import Entry, RecordTally
+from gossamer.training.data.parsing.record_tally import CONVERT_FILE, Entry, RecordTally
 from gossamer.training.data.parsing.record_values import UnusableExample
 from gossamer.training.data.parsing.records import BadAnswer, PreferenceData, RecordReader
 from gossamer.training.data.parsing.structured_files import COLUMNAR_FORMATS, parse_line, rows_of, unwrapped
@@ -21,7 +19,7 @@ from gossamer.training.data.prepared.lines import RECORDS, TEXTS, parse_document
 from gossamer.training.data.read_report import ReadReport, SkipReason
 from gossamer.training.data.shards.layout import Extent
 from gossamer.training.data.shards.lines import text_between, whole_lines
-from gossamer.training.data.shards.sources import TEXT, is_legacy_encoding
+from gossamer.training.data.shards.sources import TEXT
 
 
 class PieceReader:
@@ -60,9 +58,9 @@ class PieceReader:
             parts = [
                 text_between(stream, *extent.piece_in(piece, self._size), self._size) for piece in pieces
             ]
-        for piece, text in zip(pieces, self._decoded(parts), strict=True):
+        for piece, text in zip(pieces, map(self._decoded, parts), strict=True):
             if isinstance(text, UnusableExample):
-                self.tally.skip(self._near(piece), text)
+                self.tally.skip(self._place(piece), text)
             elif text:
                 self.tally.used += 1
                 ends = (extent.number + 1, piece + 1) == (extent.parts, extent.pieces)
@@ -96,7 +94,7 @@ class PieceReader:
                         places.append(self._near(piece) if self._unpacked else f"at byte {offset:,}")
                         lines.append(line)
                     offset += len(line) + 1
-        for where, text in zip(places, self._decoded(lines), strict=True):
+        for where, text in zip(places, map(self._decoded, lines), strict=True):
             yield Entry(where, text if isinstance(text, UnusableExample) else parse_line(text))
 
     def _layout_of(self, names: Iterable[str]) -> Layout:
@@ -116,29 +114,22 @@ class PieceReader:
                 for record in rows_of(names, table.slice(start, end - start).to_batches(), layout):
                     yield Entry(self._near(piece), record)
 
+    def _place(self, piece: int) -> str:
+        start = self._extent.piece_in(piece, self._size)[0]
+        return self._near(piece) if self._unpacked else f"after byte {start:,}"
+
     def _near(self, piece: int) -> str:
         return f"at {(self._extent.number + piece / self._extent.pieces) / self._extent.parts:.2%}"
 
     def _open(self) -> BinaryIO:
         return self._unpacked.open("rb") if self._unpacked else self._file.open()
 
-    def _decoded(self, parts: Sequence[bytes]) -> Iterator[str | UnusableExample]:
-        """The parts that are not UTF-8 are judged together, because one line says little about its code page."""
-        is_western = cache(lambda: is_windows_1252(b"\n".join(each for each in parts if _is_legacy(each))))
-        for part in parts:
-            data = part.removeprefix(codecs.BOM_UTF8)
-            try:
-                yield data.decode()
-            except UnicodeDecodeError:
-                if not _is_legacy(data):
-                    self.report.repaired(self._file.name)
-                    yield data.decode(errors="replace")
-                elif is_western():
-                    self.report.read_as_western(self._file.name)
-                    yield data.decode("cp1252", "replace")
-                else:
-                    yield UnusableExample("it is in an unknown encoding: save the file as UTF-8")
-
-
-def _is_legacy(data: bytes) -> bool:
-    return is_legacy_encoding(data.decode(errors="replace"))
+    def _decoded(self, data: bytes) -> str | UnusableExample:
+        """UTF-16 is never read in pieces. Concatenated files leave byte-order marks at the beginnings of lines."""
+        data = data.removeprefix(codecs.BOM_UTF8)
+        try:
+            return data.decode()
+        except UnicodeDecodeError:
+            if encoding := self._file.local and self._file.local.encoding:
+                return data.decode(encoding, "replace")
+            return UnusableExample("it is not UTF-8 text", SkipReason.UNDECODABLE_PART, fix=CONVERT_FILE)

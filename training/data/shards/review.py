@@ -10,8 +10,10 @@ from collections import deque
 from collections.abc import Sequence
 from pathlib import Path
 
+from gossamer.common.user_text import UndecodableText
 from gossamer.training.data.documents import DECODE_TOKENS, DataError
 from gossamer.training.data.files.text_files import TextFiles, unreadable
+from gossamer.training.data.files.undecodable import UndecodableFiles
 from gossamer.training.data.loading.location import DataLocation
 from gossamer.training.data.parsing.record_tally import NoExamples, RecordTally
 from gossamer.training.data.parsing.record_values import NAME_COLUMNS
@@ -42,6 +44,7 @@ class FileReview:
         self._reread: set[SourceFile] = set()
         self._reread_bytes = 0
         self._samples: dict[SourceFile, RecordTally] = {}
+        self._undecodable = UndecodableFiles()
         self._refusal: DataError | None = None
         self._why_empty: DataError | None = None
 
@@ -73,6 +76,12 @@ class FileReview:
     def note_failure(self, extent: Extent, error: Exception) -> None:
         """Leave out an extent that cannot be read. Raises DataError if the file itself may be intact."""
         file, reason = extent.file, SkipReason.of_failure(error)
+        if isinstance(error, UndecodableText):
+            path = file.local.path if file.local else Path(file.name)
+            self._undecodable.add(path, file.name, file.size, error, self._found)
+            self._found.files += 1
+            self._unusable.add(file)
+            return
         if isinstance(error, OSError) and error.errno and reason is not SkipReason.UNREADABLE:
             raise unreadable(Path(file.name), error) from error
         self._read_whole(file)
@@ -94,6 +103,9 @@ class FileReview:
         """Raise DataError if what has been read so far shows that the data must be refused."""
         if self._refusal:
             raise self._refusal
+        self._undecodable.check(
+            sum(file.size for file in {*self._samples, *self._reread} if file not in self._unusable)
+        )
         samples = [
             tally
             for file, tally in self._samples.items()
@@ -134,10 +146,11 @@ class FileReview:
         reader: TextFiles | StructuredFiles
         if file.format == TEXT:
             reader = TextFiles(self._root, [file.local])
-            documents = reader.documents(report, required=False)
+            documents = reader.convert(report)
         else:
             reader = StructuredFiles(self._root, [file.local], columns)
             documents = reader.convert(RecordReader(columns, report), report)
+        reader.undecodable = self._undecodable
         try:
             deque(documents, maxlen=0)
         except DataError as error:

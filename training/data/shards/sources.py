@@ -11,12 +11,12 @@ from typing import BinaryIO, Literal, TypeAlias
 
 from blake3 import blake3
 
-from gossamer.common.user_text import detect_encoding
 from gossamer.training.data.documents import DataError
 from gossamer.training.data.files.encodings import (
     COMPRESSION_MAGIC,
-    HEAD_BYTES,
+    UTF16_MARKS,
     begins_like_text,
+    binary_reason,
 )
 from gossamer.training.data.files.fingerprints import BLOCK_BYTES, file_fingerprint, total_size
 from gossamer.training.data.files.remote import RemoteData
@@ -114,7 +114,7 @@ def access_of(path: Path, format_: str) -> Access:
         if format_ == ".parquet" and head.startswith(b"PAR1"):
             return "row groups"
         text = head.decode("utf-8-sig", "replace")
-        is_utf8 = detect_encoding(head[:HEAD_BYTES]).startswith("utf-8") and not is_legacy_encoding(text[:-1])
+        is_utf8 = not (head.startswith(UTF16_MARKS) or is_mostly_lost(text[:-1]))
         has_lines = format_ == TEXT or (
             format_ in JSON_FORMATS and "\n" in text and is_json_lines(text.lstrip())
         )
@@ -123,7 +123,7 @@ def access_of(path: Path, format_: str) -> Access:
     return "whole"
 
 
-def is_legacy_encoding(text: str) -> bool:
+def is_mostly_lost(text: str) -> bool:
     """Return whether most non-ASCII characters were lost when ``text`` was decoded as UTF-8."""
     return 2 * text.count("\N{REPLACEMENT CHARACTER}") > len(text) - len(text.encode("ascii", "ignore"))
 
@@ -139,7 +139,7 @@ def usable_files(
             elif format_ is None:
                 report.skip(SkipReason.NO_EXAMPLES, file.name)
             elif format_ == TEXT and not begins_like_text(file.path, file.size):
-                report.skip(SkipReason.NO_TEXT, file.name)
+                report.skip(binary_reason(file.path), file.name)
             else:
                 yield split, file, format_
 

@@ -118,21 +118,24 @@ def _convert(file: SourceFile, path: Path, location: DataLocation, target: Path)
     report = ReadReport()
     with open_decompressed(path, file.size) as stream:
         path = _copy(stream, target.with_name(f"plain{file.format}"), ReadProgress("unpacking data").add)
-    plain = DataFile(
-        path, file.name, path.stat().st_size, 0, file.local.detected_format if file.local else None
-    )
+    original = file.local or DataFile(path, file.name, 0, 0)
+    text = TextFile.of(plain := original._replace(path=path, size=path.stat().st_size))
     if file.format in COLUMNAR_FORMATS:
         with ExitStack() as stack:
             _write_table(open_columnar(plain, stack)[1], target, file)
     elif access_of(path, file.format) == "lines":
         replace(path, target)
+    elif reason := text.why_not_text():
+        report.skip(reason, file.name)
+        raise NoExamples(f"is left out as {report.skipped}")
     elif file.format != TEXT:
         return _write_records(plain, location, report, target)
-    elif text := TextFile.detect(plain, report):
-        with text.open() as source, target.open("w", encoding="utf-8", newline="") as out:
-            shutil.copyfileobj(source, out, BLOCK)
     else:
-        raise NoExamples(f"is left out as {report.skipped}")
+        with (
+            text.open() as source,
+            target.open("w", encoding="utf-8", newline="") as out,
+        ):
+            shutil.copyfileobj(source, out, BLOCK)
     return UnpackingNotes(report.counts())
 
 
@@ -143,7 +146,7 @@ def _write_records(
     tally, progress, is_complete = RecordTally(file.name, report), ReadProgress("unpacking data"), False
     try:
         with target.open("wb") as out:
-            for where, record in reader.entries(file, report):
+            for where, record in reader.text_entries(TextFile.of(file), file, report):
                 if isinstance(record, UnusableExample):
                     tally.skip(where, record)
                 else:

@@ -41,7 +41,6 @@ def test_the_plan_pins_each_source_and_gives_its_epochs(gossamer, home):
     assert origin_of(home, spec.mixed_sources[0]) == Path("b.jsonl").absolute()
     assert not with_shared_data(spec, None).mixed_sources
     for old, new, problem in [
-        (f"recipe = {spec.recipe}", "recipe = 3", "recipe"),
         ("share = 0.2", "share = 0.9999", "first source"),
         ('"source 2"', '"source 1"', "label"),
         (spec.mixed_sources[0].listing, spec.shared_data.listing, "same files"),
