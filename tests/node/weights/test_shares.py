@@ -89,7 +89,7 @@ def test_share_of_a_small_data_set_is_one_epoch():
 
 def test_key_is_refused_where_it_would_do_nothing():
     with pytest.raises(SpecError, match="slowdown_max"):
-        parse_run_spec('name = "old"\ntrain.slowdown_max = 3')
+        parse_run_spec('name = "fixed"\nschedule.preset = "constant"\ntrain.slowdown_max = 3')
 
 
 @pytest.mark.parametrize(("factor", "is_awaited"), [(12, True), (20, False)])

@@ -80,7 +80,7 @@ def test_members_that_take_turns_extend_one_chain(spec, end):
             if end == "stop":
                 assert keeper.mode.merges.stored == head_of(node)
                 if node.contact.local in voters_of(node):
-                    # Only a voter can ask for a closing merge, and only under a recipe.
+                    # Only a voter can ask for a closing merge, and FIXED has none.
                     assert node.mode.unshared_work() == ("last steps" if spec is FIXED else "")
             await trio.sleep(10)
             await world.leave(KEEPER)

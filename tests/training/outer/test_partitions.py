@@ -87,7 +87,7 @@ def test_partitions_concatenate_to_the_whole_vector(fragments: int) -> None:
 
 @pytest.mark.parametrize(("values", "count"), [(10, 1), (1_000_000, 8), (362_000_000, 32)])
 def test_shards_are_equal_parts_of_any_model(values, count):
-    partitions = Partitions.of(layout_of([values]), streaming=False, shards=4, finer=True)
+    partitions = Partitions.of(layout_of([values]), streaming=False, shards=4, large_max=16)
     assert [len(shard) for shard in partitions.shards] == [count] * 4
     sizes = [sum(map(partitions.size, shard)) for shard in partitions.shards]
     assert sum(sizes) == values

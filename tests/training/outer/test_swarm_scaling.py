@@ -13,7 +13,7 @@ from gossamer.training.outer.swarm_scaling import (
 )
 from gossamer.training.spec.run_spec import parse_run_spec
 
-RUN = 'name = "run"\n[model]\ncontext = 10\n[train]\nbatch = 1\n[outer]\nkind = "nesterov"\n'
+RUN = 'name = "run"\n[model]\ncontext = 10\n[train]\nbatch = 1\n[outer]\nvariance_correction = true\n'
 SCALED = parse_run_spec(RUN + "scale_with_swarm = true")
 
 
@@ -42,7 +42,7 @@ def test_gain_falls_back_when_merges_are_rare_or_stop():
 )
 def test_momentum_needs_contributors_and_long_intervals(weights, share):
     assert momentum_share(SCALED, weights) == pytest.approx(share)
-    assert momentum_share(parse_run_spec(RUN), weights) == 1
+    assert momentum_share(parse_run_spec(RUN + "scale_with_swarm = false"), weights) == 1
 
 
 def test_gain_raises_the_rate_by_its_root():
