@@ -54,10 +54,10 @@ READABLE = {
 REFUSED = {
     "example 100 is not JSON": {"a.json": json.dumps(ROWS, indent=1).replace("<99>", '12"')},
     "400 examples of 800": {"a.csv": table(ROWS) + "a,b,c\n" * 400},
-    "unknown encoding": {
+    "is not UTF-8 text": {
         "a.jsonl": lines(ROWS * 3 + [{"text": "Коробка лежит на чердаке."}] * 900).encode("cp1251")
     },
-    "save it as UTF-8": {
+    "line 2 is not UTF-8": {
         "a.csv": table([{"question": "箱子在哪里", "answer": "在阁楼上"}] * 900).encode("gbk")
     },
 }
@@ -97,7 +97,7 @@ def test_long_rows_may_leave_the_first_shard_empty(write, tmp_path, count):
 def test_unused_files_do_not_make_data_large(write):
     folder = write({"a.jsonl": encoded(range(91)), "b.pdf": b"%PDF-" * 9000})
     assert not is_sharded("jsonl", DataLocation(folder, may_shard=True))
-    assert is_sharded("jsonl", DataLocation(folder, may_shard=True))
+    assert is_sharded("jsonl", DataLocation(write({"c.jsonl": encoded(range(900))}), may_shard=True))
 
 
 TELEGRAM = {"name": "Bo", "type": "personal_chat", "id": 1, "messages": [{"from": "Bo", "text": "Hi"}]}

@@ -68,10 +68,7 @@ def expected_tokens(tmp_path_factory):
         ("utf-8", "\r", str.upper),
         ("utf-8-sig", "\r\n", str.title),
         ("utf-16", "\r\n", str),
-        ("utf-16-le", "\n", str),
-        ("utf-16-be", "\n", str),
-        ("utf-32", "\n", str),
-        ("cp1252", "\r\n", " {} ".format),
+        ("utf-8", "\r\n", " {} ".format),
     ],
 )
 def test_encoding_line_ends_and_case_do_not_matter(tmp_path, expected_tokens, name, encoding, newline, case):
@@ -106,7 +103,7 @@ def test_separators_and_title_rows_do_not_matter(tmp_path, expected_tokens, text
         ("a.json", f"```json\n{alpaca()}\n```".encode(), "it begins with ```json", "repair"),
         ("a.csv", sheet().partition("\n")[2].encode(), "no header with known column names", "--columns"),
         ("a.csv", ("Title\n" * 10 + sheet()).encode(), "in its first 10 lines", "--columns"),
-        ("a.csv", sheet(rows=[("Почему?", "Потому что.")] * 9).encode("cp1251"), "unknown encoding", "UTF-8"),
+        ("a.csv", sheet(rows=[("Почему?", "Потому что.")] * 9).encode("cp1251"), "line 2 is not", "iconv"),
         ("a.jsonl", b'{"Frage": "a", "Antwort": "b"}', "the keys Frage, Antwort", "--columns"),
     ],
 )

@@ -61,7 +61,7 @@ def test_validation_is_held_out_and_test_is_left_out(tmp_path, names):
         ("jsonl", ["test.jsonl", "test2.jsonl"]),
         ("text", ["night_train.txt", "the_test.txt"]),
         ("text", ["notes.txt", "test.txt"]),
-        ("text", ["train.py", "test.py", "test/fixture.json", "eval.py"]),
+        ("text", ["train.py", "test.py", "test/fixture.py", "eval.py"]),
     ],
 )
 def test_other_names_are_not_splits(tmp_path, source, names):

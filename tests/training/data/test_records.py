@@ -173,7 +173,7 @@ def test_anthropic_content_blocks_are_kept():
     ("record", "ignored"),
     [
         ({"text": "a", "id": 0, "note": None, "system": "Hm."}, ["id", "system"]),
-        ({"problem": "a", "solution": "b", "answer": "c", "image": "a.png"}, ["answer", "image"]),
+        ({"problem": "a", "solution": "b", "answer": "c", "source": "d"}, ["answer", "source"]),
         ({"question": "a", "Question": "b", "answer": "c", "label": 0}, ["Question", "label"]),
         ({"messages": [USER | {"time": 1}, ASSISTANT | {"time": 2}]}, ["messages.time"]),
         ({"messages": [USER, ASSISTANT | {"weight": 0.5}]}, ["messages.weight"]),

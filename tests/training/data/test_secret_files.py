@@ -158,8 +158,23 @@ def test_any_rules_can_be_read(tmp_path: Path) -> None:
     rng = random.Random(0)
     write(tmp_path, {}, "a/b.txt")
     for _ in range(300):
-        (tmp_path / ".gitignore").write_bytes(bytes(rng.choices(b"ab*?[]^!-\\/ #\n\xff\0()", k=30)))
+        (tmp_path / ".gitignore").write_bytes(bytes(rng.choices(b"ab*?[]^!-\\/ #\n\xff()", k=30)))
         assert found(tmp_path)[0] == {"a/b.txt"}
+
+
+@pytest.mark.parametrize("encoding", ["utf-16", "cp1252"])
+def test_rules_apply_in_other_encodings(tmp_path: Path, encoding: str) -> None:
+    write(tmp_path, {}, "a.txt", "b.txt")
+    (tmp_path / ".gitignore").write_text("# für mich\nb.txt\n", encoding)
+    assert found(tmp_path)[0] == {"a.txt"}
+
+
+def test_rules_that_would_be_lost_are_refused(tmp_path: Path) -> None:
+    write(tmp_path, {}, "a.txt", "b.txt")
+    (tmp_path / ".gitignore").write_text("b.txt\n", "utf-16-le")
+    with pytest.raises(DataError, match="gitignore: line 1 has NUL") as caught:
+        found(tmp_path)
+    assert "iconv -f UTF-16LE" in caught.value.fix
 
 
 @pytest.mark.skipif(not shutil.which("git"), reason="needs git")

@@ -110,7 +110,7 @@ def test_single_column_tsv_may_contain_commas_and_newlines(tmp_path: Path) -> No
         ("objects.json", lambda path: path.write_text(lines(ROWS, indent=1))),
         ("a.csv", spreadsheet("utf-8", ",")),
         ("excel.csv", spreadsheet("utf-8-sig", ";", title=True)),
-        ("ansi.csv", spreadsheet("cp1252", ";")),
+        ("semicolons.csv", spreadsheet("utf-8", ";")),
         ("unicode.csv", spreadsheet("utf-16", "\t")),
         ("a.tsv", spreadsheet("utf-8", "\t")),
         ("a.parquet", parquet),

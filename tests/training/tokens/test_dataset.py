@@ -163,7 +163,7 @@ def test_a_share_without_text_is_refused(tmp_path: Path) -> None:
         batches(data, (1, 1 << 20))
 
 
-@pytest.mark.parametrize(("encoding", "newline"), [("utf-16", "\r\n"), ("cp1252", "\r"), ("utf-8-sig", "\n")])
+@pytest.mark.parametrize(("encoding", "newline"), [("utf-16", "\r\n"), ("utf-8", "\r"), ("utf-8-sig", "\n")])
 def test_held_out_text_does_not_depend_on_the_encoding(tmp_path: Path, encoding: str, newline: str) -> None:
     data = prepare(write_stories(tmp_path / "a"))
     other = prepare(write_stories(tmp_path / "b", encoding=encoding, newline=newline))
@@ -240,42 +240,13 @@ def test_damaged_cache_is_rebuilt(tmp_path: Path, name: str, damage: str) -> Non
     assert len(folders(cache)) == 1
 
 
-def write_released_cache(path: Path, cache: Path, encoder: ByteEncoder) -> Path:
-    """Cache tokens with the metadata of the first releases, and return the file of tokens."""
-    prepare(path, encoder, cache=cache)
-    [entry] = folders(cache)
-    metadata = json.loads((entry / "about.json").read_text())
-    released = ("vocabulary", "train", "held_out_bytes", "held_out_digest", "summary")
-    metadata["about"] = {key: metadata["about"][key] for key in released}
-    (entry / "about.json").write_text(json.dumps(metadata))
-    return entry / "tokens"
-
-
-class DoublingEncoder(ByteEncoder):
-    def try_encode(self, documents):
-        encoded = super().try_encode(documents)
-        return [
-            TokenizedDocument(np.append(one.tokens, 256), np.append(one.loss_mask, True)) for one in encoded
-        ]
-
-
-@pytest.mark.parametrize("source", ["text", "jsonl"])
-@pytest.mark.parametrize("was_wrong", [False, True])
-def test_cache_of_a_release_is_replaced_only_if_it_was_wrong(
-    tmp_path: Path, source: str, was_wrong: bool, log_entries
-) -> None:
-    path = write_stories(tmp_path / "texts") if source == "text" else write_examples(tmp_path / "a.jsonl")
-    cache = tmp_path / "cache"
-    tokens = write_released_cache(path, cache, DoublingEncoder() if was_wrong else ByteEncoder())
-    os.link(tokens, tmp_path / "released")
-    first, second = ByteEncoder(), ByteEncoder()
-    data = prepare(path, first, cache=cache)
-    prepare(path, second, cache=cache)
-    assert batches(data).digest() == batches(prepare(path)).digest()
-    assert tokens.samefile(tmp_path / "released") != was_wrong
-    assert sum("corrected result" in line["event"] for line in log_entries) == was_wrong
-    assert bool(first.documents) == (was_wrong or source == "jsonl")
-    assert not second.documents
+def test_a_cache_of_another_revision_is_rebuilt_once(tmp_path: Path) -> None:
+    path, cache = write_stories(tmp_path / "texts"), tmp_path / "cache"
+    earlier, first, second = ByteEncoder(), ByteEncoder(), ByteEncoder()
+    earlier.revision = ""
+    for encoder in (earlier, first, second):
+        prepare(path, encoder, cache=cache)
+    assert (first.documents, second.documents) == (earlier.documents, 0)
     assert len(folders(cache)) == 1
 
 

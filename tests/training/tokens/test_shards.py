@@ -104,7 +104,7 @@ def test_windows_of_mixed_formats_cover_everything(tmp_path, home, monkeypatch):
     assert_read_once(member.finish_epoch(), member, range(LARGE))
 
 
-@pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16", "cp1252"])
+@pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16"])
 def test_plain_text_is_cut_between_lines(tmp_path, home, encoding):
     (path := tmp_path / "a.txt").write_text(story(1, 600), encoding, newline="\r\n")
     shards = ShardedData("text", DataLocation(path), home, ReadReport()).train
@@ -276,16 +276,16 @@ def test_the_loader_works_ahead_and_waits_out_an_outage(monkeypatch):
     assert attempts == {1: 3, 2: 3, 9: len(RETRY_PAUSES_S) + 1}
 
 
-def gpt_run(sampling="disjoint"):
-    fields = {"name": "a", "data": {"source": "jsonl"}, "train": {"batch": 2, "sampling": sampling}}
+def gpt_run():
+    fields = {"name": "a", "data": {"source": "jsonl"}, "train": {"batch": 2}}
     return spec_from_fields(fields, origin="")
 
 
-@pytest.mark.parametrize(("sampling", "kind"), [("independent", TextTask), ("disjoint", ShardedTextTask)])
-def test_the_gpt_trains_on_shards_and_resumes_exactly(tmp_path, home, sampling, kind):
+@pytest.mark.parametrize(("may_shard", "kind"), [(False, TextTask), (True, ShardedTextTask)])
+def test_the_gpt_trains_on_shards_and_resumes_exactly(tmp_path, home, may_shard, kind):
     spec, location = (
-        gpt_run(sampling),
-        DataLocation(write(tmp_path, range(LARGE)), cache=home, may_shard=True),
+        gpt_run(),
+        DataLocation(write(tmp_path, range(LARGE)), cache=home, may_shard=may_shard),
     )
     one, other = (Trainer.build(spec, load_data(spec, location), device="cpu") for _ in range(2))
     assert type(one.task) is kind
