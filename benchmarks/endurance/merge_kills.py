@@ -4,7 +4,7 @@
         [--earlier COMMIT|CHECKOUT]
 
 The model has ten million parameters, so most merge results are not on disk and must be recomputed. With
-``--earlier``, two of the five nodes run that version, such as the release 5a3c07a or f45b162. With
+``--earlier``, two of the five nodes run that version, which must have the same recipe. With
 ``--stops``, nodes of each version also stop cleanly after the kills, alone and in groups, and return once the
 rest have merged without them.
 
@@ -28,6 +28,7 @@ import trio
 
 from benchmarks.harness import Figure
 from gossamer.cli.testnet.node_process import NodeProcess, free_ports
+from gossamer.training.spec.run_spec import parse_run_spec, spec_as_toml
 
 NODES, EARLIER = 5, 2
 POLL_S = 0.5
@@ -38,15 +39,13 @@ STOPPED_TOGETHER = ((0,), (4,), (1, 2), (3, 4), (0, 3), (0, 1, 2))
 """Groups of node indices. The last EARLIER nodes may run the earlier version. The last group is a majority."""
 VIOLATIONS = ("malformed", "signature", "hash", "equivocation", "shape", "oversized", "version")
 """Reasons for refusing a peer's message that must never occur between honest nodes, whatever their versions."""
-MAJORITY_AWAY_S = 15.0
-"""Nodes of an earlier version need a majority even after clean stops, so this group returns after a fixed time."""
 
 SPEC = """
 name = "kills"
-init = "shared"
 data = { held_out_bytes = 4096 }
+optimizer = { kind = "adamw" }
 schedule = { preset = "every" }
-outer = { kind = "nesterov", rate = 0.7, momentum = 0.5, wire = "e3m0" }
+outer = { rate = 0.7, momentum = 0.5, wire = "e3m0", variance_correction = false, scale_with_swarm = false }
 """
 LARGE = """
 model = { layers = 8, width = 320, heads = 5, context = 16 }
@@ -67,12 +66,7 @@ class VersionedNode(NodeProcess):
 
     def command(self, bootstrap: Sequence[str]) -> list[str]:
         arguments = super().command(bootstrap)
-        if self.checkout is None:
-            return arguments
-        if not (self.checkout / "gossamer").exists():  # Before 5a3c07a the command's package was called cli.
-            arguments[arguments.index("gossamer")] = "cli"
-        # f45b162 does not have this setting.
-        return ["env", "-u", "GOSSAMER_MEASURE", f"PYTHONPATH={self.checkout}", *arguments]
+        return ["env", f"PYTHONPATH={self.checkout}", *arguments] if self.checkout else arguments
 
 
 class MergeObserver:
@@ -180,10 +174,7 @@ async def stop_and_resume(
     for node in group:
         if node.state != "died (0)":
             raise SystemExit(f"{node.name} did not stop cleanly: {node.log_tail()}")
-    if 2 * len(group) > len(nodes):
-        await observer.watch(MAJORITY_AWAY_S)
-    else:
-        await observer.wait_merged(*(node for node in nodes if node not in group))
+    await observer.wait_merged(*(node for node in nodes if node not in group))
     for node in group:
         node.start([])
     observer.away = ()
@@ -232,7 +223,7 @@ def main() -> int:
     arguments = parser.parse_args()
     with tempfile.TemporaryDirectory() as folder:
         spec_file = Path(folder) / "run.toml"
-        spec_file.write_text(SPEC + (SMALL if arguments.small else LARGE))
+        spec_file.write_text(spec_as_toml(parse_run_spec(SPEC + (SMALL if arguments.small else LARGE))))
         nodes = [
             VersionedNode(
                 Path(folder),

@@ -40,7 +40,7 @@ KILL_AT = 0.3
 """The fraction of the transfer after which one provider is killed."""
 SPEC = """
 name = "joining"
-init = "shared"
+optimizer.kind = "adamw"
 [model]
 layers = 8
 width = 352

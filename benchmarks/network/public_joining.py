@@ -43,6 +43,9 @@ POLL_S = 0.5
 SPEC = """
 name = "public-{number}"
 seed = {number}
+optimizer.kind = "adamw"
+schedule.preset = "constant"
+outer.kind = "none"
 [model]
 layers = 2
 width = 64

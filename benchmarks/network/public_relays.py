@@ -40,6 +40,10 @@ SUCCESS_RATE_MIN = 0.8
 WARNING = "hole punching failed"
 SPEC = """
 name = "between-homes"
+init = "per-peer"
+optimizer.kind = "adamw"
+merge.robust = false
+outer.kind = "none"
 [model]
 layers = 2
 width = 128

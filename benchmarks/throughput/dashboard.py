@@ -30,6 +30,8 @@ TEXTS_S = 150.0
 SPEEDUP = 100
 SPEC = """
 name = "dashboard-bench"
+optimizer.kind = "adamw"
+schedule.preset = "constant"
 [data]
 held_out_bytes = 4096
 [train]

@@ -48,6 +48,7 @@ held_out_bytes = 4096
 steps = 3
 batch = 2
 [optimizer]
+kind = "adamw"
 warmup_steps = 0
 [exchange]
 fragments = 1

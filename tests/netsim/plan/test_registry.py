@@ -29,9 +29,8 @@ from gossamer.netsim.scenario import (
     Scenario,
     Variant,
 )
-from gossamer.training.spec.run_spec import RunSpec
 
-SCENARIO = Scenario(name="small", run=RunSpec(name="small"))
+SCENARIO = parse_scenario('name = "small"\nrun.name = "small"')
 FAULTS: list[type[Fault]] = list(Fault.__args__)
 
 
@@ -145,7 +144,7 @@ def scenarios(draw: st.DrawFn) -> Scenario:
         name="varied",
         about=draw(texts),
         topology=draw(texts),
-        run=RunSpec(name="varied", seed=draw(st.integers(0, 2**53))),
+        run=msgspec.structs.replace(SCENARIO.run, seed=draw(st.integers(0, 2**53))),
         fault=tuple(draw(st.lists(faults(), max_size=4))),
         expect=tuple(draw(st.lists(expect, max_size=3))),
         experiment=experiment,
@@ -166,7 +165,7 @@ def test_any_scenario_round_trips_through_toml(scenario: Scenario) -> None:
 
 def test_toml_includes_default_values() -> None:
     toml = scenario_as_toml(SCENARIO)
-    for key in ("latency_s = 0.02", "step_s = 0.1", "every_steps = 5", 'kind = "quadratic"'):
+    for key in ("latency_s = 0.02", "step_s = 0.1", "every_steps = 2", 'kind = "quadratic"'):
         assert key in toml
 
 
@@ -296,7 +295,7 @@ def test_variants_are_selected_by_name() -> None:
         (['fault=[{kind="slow-uplink", at_s=1, bytes_per_s=0}]'], "fault[0].bytes_per_s may be 0"),
         (['fault=[{kind="throttle", at_s=1, bytes_per_s=0}]'], "fault[0].bytes_per_s may be 0"),
         (['fault=[{kind="throttle", at_s=1, bytes_per_s=[0, 9]}]'], 'kind = "stall"'),
-        (["run.one_byte={probes=1}", "run.init=shared"], "leave out the section run.one_byte"),
+        (['run={name="a", one_byte={probes=1}}'], "leave out the section run.one_byte"),
         (['fault=[{kind="join", at_s=1, count=1020}]'], "let at most 1016 join"),
         (['expect=[{metric="comits", at_least=1}]'], "did you mean commits?"),
         (['expect=[{metric="commits"}]'], "give it at_least or at_most"),

@@ -53,6 +53,8 @@ nodes = 8
 duration_s = 50
 [run]
 name = "still"
+init = "per-peer"
+outer.kind = "none"
 [run.exchange]
 every_steps = 10
 rule = "mean"

@@ -22,6 +22,7 @@ from gossamer.netsim.world.world import open_world
 from gossamer.node.daemon.control.describe import describe
 from gossamer.node.model.requests import ModelFacts
 from gossamer.node.state.checkpoints import FOLDER as CHECKPOINTS
+from gossamer.node.weights.branches.host import LOADING_S_MAX
 from gossamer.node.weights.exchanges.plugin import exchanges_of
 from gossamer.p2p.transport import PeerId
 from gossamer.training.data.batches.corpus import Corpus
@@ -247,13 +248,13 @@ async def test_slow_recovery_of_old_global_weights_does_not_replace_newer_ones(
         ) -> None:
             if ref in results_before:
                 slowed.append(ref)
-                await trio.sleep(20)
+                await trio.sleep(LOADING_S_MAX + 20)
             await fetch(ref, holders, timeout_s, volatile=volatile)
 
         late.mode.merge_host.blobs.fetch = slow_fetch
-        await until(lambda: height_of(late) >= 2, seconds=15)
+        await until(lambda: height_of(late) >= 2, seconds=LOADING_S_MAX + 15)
         assert slowed
-        await trio.sleep(60)
+        await trio.sleep(len(results_before) * (LOADING_S_MAX + 20))
         assert last_merge_of(late) is not None
         assert last_merge_of(late).height == height_of(late)
         assert global_weights_by_node([late]) == global_weights_by_node([nodes[0]])
