@@ -6,7 +6,8 @@ import trio
 from blake3 import blake3
 from msgspec.structs import replace
 
-from gossamer.gossip.membership.messages import RollbackVote, Votes
+from gossamer.gossip.membership.messages import DigestVote, NamedMerge, Votes
+from gossamer.gossip.merge.rules.stewards import results_digest
 from gossamer.netsim.learners.quadratic import QuadraticProblem
 from gossamer.netsim.world.forgery import override
 from gossamer.netsim.world.gathering import starting_together
@@ -102,7 +103,8 @@ def report(node, **fields):
 def vote_as_among_friends(node, against):
     """Ask to finish, to return to an early merge and to block the node ``against``."""
     first = records(node)[1]
-    rollback = RollbackVote(height=first.height, results=tuple(first.results), after=0)
+    merge = NamedMerge(height=first.height, results=results_digest(first.results))
+    rollback = DigestVote(merges=(merge,), after=0)
     blocked = blake3(against.contact.local.encode()).digest(16)
     report(node, finish=True, votes=Votes(blocked=[blocked], rollback=rollback))
 
