@@ -86,6 +86,17 @@ def head(status):
     return status["last_merge"] and status["last_merge"]["weights_hash"]
 
 
+def has_result(status):
+    return status["phase"] == "finished" and status["result"] and status["result"]["loss_after"]
+
+
+def contents(run, home="home"):
+    """Return the hash of each file of the run whose id begins with ``run``."""
+    (folder,) = Path(home, "runs").glob(f"{run[:16]}*")
+    files = filter(Path.is_file, folder.rglob("*"))
+    return {file.relative_to(folder): hashlib.sha256(file.read_bytes()).hexdigest() for file in files}
+
+
 def has_company(status):
     return any(peer["state"] == "alive" and peer["connected"] for peer in status["peers"])
 
