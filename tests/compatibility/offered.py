@@ -38,22 +38,23 @@ ANSWERS = {
 }
 """The types of the ``--json`` output, for the commands that have one."""
 
-SPECS = (
-    'name = "a"',
-    'name = "a"\nschedule.preset = "every"\nouter = { kind = "nesterov", wire = "e3m0" }',
-    'name = "a"\nexchange.fragments = 1\nouter.kind = "pairs"\noptimizer.kind = "sgd"',
-    'name = "a"\ninit = "shared"\ndata.source = "text"\none_byte = { pool = 64 }',
-    'name = "a"\nmodel = { kind = "mlp", inputs = 4, hidden = [4], classes = 2 }\ndata.source = "npz"',
-    'name = "a"\ninit = "shared"\nmodel.kind = "huggingface"\ndata.source = "text"\none_byte = {}',
-    'name = "a"\nrecipe = 2',
-    'name = "a"\nrecipe = 2\none_byte = {}',
-    'name = "a"\nrecipe = 2\nmodel = { kind = "mlp", inputs = 4, hidden = [4], classes = 2 }\ndata.source = "npz"',
-    'name = "a"\nrecipe = 2\nmodel.kind = "huggingface"\ndata.source = "text"',
-    'name = "a"\nrecipe = 2\nmodel = { kind = "huggingface", lora = {} }\ndata.source = "jsonl"',
-    'name = "a"\nrecipe = 2\nmodel = { kind = "huggingface", lora = {} }\ndata.source = "jsonl"\none_byte = {}',
-)
-SPECS += tuple(
-    text.replace("recipe = 2", "recipe = 3\ntrain.steps = 90000") for text in SPECS if "recipe" in text
+SPECS = tuple(
+    f'name = "a"\nrecipe = 6\n{length}{keys}'
+    for length in ("", "train.steps = 90000\n")
+    for keys in (
+        "",
+        'schedule.preset = "every"\nouter = { kind = "nesterov", wire = "e3m0" }',
+        'schedule.preset = "constant"\nouter.kind = "pairs"\noptimizer.kind = "sgd"',
+        'data.source = "text"\none_byte = { pool = 64 }',
+        'model = { kind = "mlp", inputs = 4, hidden = [4], classes = 2 }\ndata.source = "npz"',
+        'model.kind = "huggingface"\ndata.source = "text"',
+        'model = { kind = "huggingface", from_scratch = true }',
+        'model = { kind = "huggingface", from_scratch = true }\nouter = { kind = "nesterov", shards = 4 }',
+        'model = { kind = "huggingface", lora = {} }\ndata.source = "jsonl"',
+        'model = { kind = "huggingface", lora = {} }\ndata.source = "jsonl"\nprivacy.epsilon = 3',
+        'model = { kind = "huggingface", lora = {} }\ndata.source = "jsonl"\none_byte = {}',
+    )
+    if not (length and "privacy" in keys)
 )
 """Specs whose run ids must never change. The id covers every default, and peers of all versions must agree on it."""
 

@@ -15,7 +15,7 @@ import trio
 from gossamer.cli.testnet.node_process import NodeProcess, free_ports
 from gossamer.node.home.folder import Home
 from gossamer.node.status import NodeStatus
-from gossamer.training.spec.recipe_rules import LATEST
+from gossamer.training.spec.run_spec import RECIPE
 
 WAIT_S_MAX = 240.0
 """Only a hang takes this long. On two busy cores, a node may need a minute just to start."""
@@ -35,7 +35,7 @@ train.batch = 2
 exchange.every_steps = 20
 merge.wait_s_max = 10
 """
-SPEC = _TINY_RUN + f"recipe = {LATEST}\n"
+SPEC = _TINY_RUN + f"recipe = {RECIPE}\n"
 """The recipe of ``train new``. Members merge about once a second, and a node alone every ten seconds."""
 ON_REQUEST = SPEC.replace("every_steps = 20", "every_steps = 100_000")
 """No merge comes due during a test."""

@@ -19,8 +19,7 @@ from gossamer.cli.main import app
 from gossamer.common.limits import Limits
 from gossamer.node.daemon.control.socket import METHODS
 from gossamer.node.home.config import NodeConfig
-from gossamer.training.spec.recipe_rules import LATEST
-from gossamer.training.spec.run_spec import RunSpec, parse_run_spec
+from gossamer.training.spec.run_spec import RECIPE, RunSpec, parse_run_spec
 from scripts.reference import python_api
 from scripts.reference.__main__ import DOCS, PAGES
 from scripts.reference.rendering import prose, toml_value
@@ -116,7 +115,7 @@ def test_every_spec_key_of_every_kind_is_described() -> None:
 
 
 def test_the_first_default_is_what_a_lora_run_of_the_latest_recipe_gets() -> None:
-    spec = parse_run_spec(f'name = "run"\nrecipe = {LATEST}\n[model]\nkind = "huggingface"\n[model.lora]')
+    spec = parse_run_spec(f'name = "run"\nrecipe = {RECIPE}\n[model]\nkind = "huggingface"\n[model.lora]')
     page = sections("RUN-SPEC.md")
     for name in ("optimizer", "train", "exchange", "merge", "outer"):
         values = msgspec.to_builtins(getattr(spec, name))

@@ -19,7 +19,7 @@ from gossamer.node.daemon.control.endpoints import LoopbackEndpoint
 from gossamer.node.daemon.control.socket import ask
 from gossamer.node.home.folder import Home
 from gossamer.training.publish.receipt import RECEIPT
-from gossamer.training.spec.recipe_rules import LATEST
+from gossamer.training.spec.run_spec import RECIPE
 from tests.process.swarm import ENDLESS, gossamer, with_steps
 from tests.sources import ROOT
 from tests.windows.wine import LOOPBACK_ONLY, PACED, Process, Wine, wait_for
@@ -37,7 +37,7 @@ PLATFORM_TESTS = (
 
 LORA = f"""
 name = "mixed"
-recipe = {LATEST}
+recipe = {RECIPE}
 model.kind = "huggingface"
 model.name = "EleutherAI/pythia-14m"
 model.revision = "cf967c0a9a04383db6f7b1108d86b2962634b4ac"

@@ -33,7 +33,6 @@ from gossamer.training.spec.models import (
     Section,
 )
 from gossamer.training.spec.privacy import PRIVATE_STEPS_MAX, PrivacySpec
-from gossamer.training.spec.recipe_rules import RULES_BY_RECIPE, RecipeRules
 from gossamer.training.spec.recommended import Table, defaults_for, with_defaults
 from gossamer.training.spec.sections import (
     STEWARDS_MAX,
@@ -205,10 +204,6 @@ class RunSpec(Section, frozen=True, dict=True):
     @cached_property
     def stored_bytes(self) -> bytes:
         return cbor.encode(_Versioned(format=FORMAT, spec=msgspec.to_builtins(self)))
-
-    @property
-    def rules(self) -> RecipeRules:
-        return RULES_BY_RECIPE[RECIPE]
 
     @property
     def large_partitions_max(self) -> int:

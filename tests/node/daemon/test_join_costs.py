@@ -8,12 +8,11 @@ from gossamer.node.daemon.join_costs import traffic_rows
 from gossamer.node.estimates.member_needs import Footprint, MemberNeeds
 from gossamer.node.estimates.traffic import Traffic
 from gossamer.node.home.config import NodeConfig
-from gossamer.training.spec.recipe_rules import LATEST
-from gossamer.training.spec.run_spec import parse_run_spec
+from gossamer.training.spec.run_spec import RECIPE, parse_run_spec
 
 TRAINED = 362_000_000
 DAY_S = 86_400
-RUN = f'name = "a"\nrecipe = {LATEST}\ntrain.steps = 60_000\nmodel.kind = "huggingface"\n'
+RUN = f'name = "a"\nrecipe = {RECIPE}\ntrain.steps = 60_000\nmodel.kind = "huggingface"\n'
 SCRATCH = RUN + "model.from_scratch = true"
 SPEC = parse_run_spec(SCRATCH + "\nouter.shards = 4")
 HALFWAY = Overview(
@@ -34,7 +33,7 @@ HALFWAY = Overview(
     [
         (SPEC, True, 4, 86),
         (SPEC, False, 4, 84),
-        (parse_run_spec(SCRATCH.replace(f"recipe = {LATEST}", "recipe = 4")), True, 10, 86),
+        (parse_run_spec(SCRATCH.replace(f"recipe = {RECIPE}", "recipe = 4")), True, 10, 86),
         (parse_run_spec(RUN + "outer.momentum = 0.0"), True, 6, 86),
     ],
 )

@@ -20,8 +20,7 @@ from gossamer.node.shared_data.records import waiting_folder
 from gossamer.training.data.loading.location import DataLocation
 from gossamer.training.data.record_keys import key_of
 from gossamer.training.privacy.ledger import Ledger
-from gossamer.training.spec.recipe_rules import LATEST
-from gossamer.training.spec.run_spec import RunSpec, parse_run_spec, run_id
+from gossamer.training.spec.run_spec import RECIPE, RunSpec, parse_run_spec, run_id
 from gossamer.training.spec.sections import OneByteSpec
 from gossamer.training.spec.shared_data import MixedSourceSpec, SharedDataSpec
 from tests.node.daemon.in_process import daemon_main
@@ -29,7 +28,7 @@ from tests.training.private_runs import RECORDS, SPEC, charge, write_records
 
 TEXT = parse_run_spec('name = "plain"\ndata.source = "text"\n')
 PLAIN = parse_run_spec(
-    f'name = "plain"\nrecipe = {LATEST}\nmodel.kind = "huggingface"\ndata.source = "jsonl"\n'
+    f'name = "plain"\nrecipe = {RECIPE}\nmodel.kind = "huggingface"\ndata.source = "jsonl"\n'
 )
 SHARED = replace(
     PLAIN, data=replace(PLAIN.data, shared=SharedDataSpec(size_bytes=1, listing="a" * 64, listing_bytes=1))

@@ -7,8 +7,7 @@ import pytest
 
 from gossamer.cli.main import main
 from gossamer.node.planning.step_time import StepTime
-from gossamer.training.spec.recipe_rules import LATEST
-from gossamer.training.spec.run_spec import load_run_spec, parse_run_spec
+from gossamer.training.spec.run_spec import RECIPE, load_run_spec, parse_run_spec
 from gossamer.training.spec.schedules import Schedule
 
 
@@ -19,7 +18,7 @@ def points(toml):
 def test_only_older_recipes_cap_the_merge_points():
     chosen = "train.steps = 1_000_000\nexchange.every_steps = 4"
     assert points(f"recipe = 2\n{chosen}") == 10_000
-    assert points(f"recipe = {LATEST}\n{chosen}") == 250_000
+    assert points(f"recipe = {RECIPE}\n{chosen}") == 250_000
 
 
 @pytest.mark.parametrize(("steps", "every"), [(300, 2), (20_000, 10), (4_000_000, 500)])

@@ -16,8 +16,7 @@ from gossamer.training.inner.batch_runner import BatchRunner
 from gossamer.training.inner.document_losses import DocumentLosses, HeldOutScorer
 from gossamer.training.inner.precision import MixedPrecision
 from gossamer.training.inner.tasks import load_data, member_task
-from gossamer.training.spec.recipe_rules import LATEST
-from gossamer.training.spec.run_spec import spec_from_fields
+from gossamer.training.spec.run_spec import RECIPE, spec_from_fields
 from tests.node.result.canned import history_of
 from tests.training.tiny_models import CHATML, edit_json, save_model
 
@@ -31,7 +30,7 @@ MIXTURE = {
 def spec_with(data, **model):
     fields = {
         "name": "a",
-        "recipe": LATEST,
+        "recipe": RECIPE,
         "model": {"kind": "huggingface", **model},
         "data": {"source": "text", **data},
     }

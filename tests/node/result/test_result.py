@@ -19,8 +19,7 @@ from gossamer.node.runs.past_runs import PastRun
 from gossamer.node.runs.stored_run import StoredRun
 from gossamer.node.state.persistent_state import STATE_FILE, NodeState
 from gossamer.training.inner.document_losses import DocumentLosses
-from gossamer.training.spec.recipe_rules import LATEST
-from gossamer.training.spec.run_spec import spec_from_fields
+from gossamer.training.spec.run_spec import RECIPE, spec_from_fields
 from tests.cli.fake_node import MERGE
 from tests.node.result.canned import SPEC, history_of
 
@@ -153,7 +152,7 @@ def test_a_mixture_names_what_was_forgotten():
         "mixed": [each | {"source": "text", "share": 0} for each in (prose, tiny)],
     }
     spec = spec_from_fields(
-        {"name": "a", "recipe": LATEST, "model": {"kind": "huggingface"}, "data": data}, origin=""
+        {"name": "a", "recipe": RECIPE, "model": {"kind": "huggingface"}, "data": data}, origin=""
     )
     losses = replace(changed_by([-1.0] * 9), mixed=[changed_by([1.0] * 9), Comparison()])
     result = run_result(spec, losses, history_of())

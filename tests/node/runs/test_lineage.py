@@ -13,8 +13,7 @@ from gossamer.node.home.disk import LocalDisk
 from gossamer.node.home.folder import Home
 from gossamer.node.runs.lineage import rate_reached, training_before, training_through, with_earlier
 from gossamer.node.runs.past_runs import past_run
-from gossamer.training.spec.recipe_rules import LATEST
-from gossamer.training.spec.run_spec import parse_run_spec, run_id, spec_as_toml
+from gossamer.training.spec.run_spec import RECIPE, parse_run_spec, run_id, spec_as_toml
 from gossamer.training.spec.sections import with_learning_rate
 from tests.cli.commands.stored_runs import store_run
 from tests.gossip.merge.rules.records import PEERS
@@ -55,7 +54,7 @@ class Runs:
         self.spec = parse_run_spec(spec_as_toml(spec))
 
 
-@pytest.mark.parametrize("recipe", [5, LATEST])
+@pytest.mark.parametrize("recipe", [5, RECIPE])
 @pytest.mark.parametrize(("chosen", "peak"), [(None, 0.05), (0.005, 0.005)])
 def test_only_a_chosen_rate_replaces_the_peak(tmp_path, recipe, chosen, peak):
     runs = Runs(tmp_path, recipe)
@@ -66,7 +65,7 @@ def test_only_a_chosen_rate_replaces_the_peak(tmp_path, recipe, chosen, peak):
     assert (runs.trained().peak_rate, runs.trained().tokens) == (peak, 300)
 
 
-@pytest.mark.parametrize(("recipe", "is_removed"), [(5, False), (LATEST, True)])
+@pytest.mark.parametrize(("recipe", "is_removed"), [(5, False), (RECIPE, True)])
 def test_members_of_an_earlier_run_keep_their_credit(tmp_path, recipe, is_removed):
     runs = Runs(tmp_path, recipe)
     runs.train({ADA: 300, BO: 600})

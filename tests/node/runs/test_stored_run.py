@@ -20,8 +20,7 @@ from gossamer.node.runs.stored_run import StoredRun
 from gossamer.node.state.checkpoints import Checkpoints
 from gossamer.training.outer.averaging import weights_hash
 from gossamer.training.serialization import read_safetensors
-from gossamer.training.spec.recipe_rules import LATEST
-from gossamer.training.spec.run_spec import parse_run_spec, run_id
+from gossamer.training.spec.run_spec import RECIPE, parse_run_spec, run_id
 from tests.conftest import deterministic_run
 from tests.netsim.world.text_runs import finished, small_corpus, until
 from tests.node.short_runs import status_of
@@ -29,7 +28,7 @@ from tests.node.short_runs import status_of
 STEPS = 40
 SPEC = parse_run_spec(f"""
 name = "stored"
-recipe = {LATEST}
+recipe = {RECIPE}
 model = {{ layers = 1, width = 8, heads = 1, context = 8 }}
 data.held_out_bytes = 4096
 train = {{ steps = {STEPS}, batch = 1, slowdown_max = 1 }}

@@ -12,7 +12,7 @@ import transformers
 import trio
 
 from gossamer.cli.main import main
-from gossamer.training.spec.recipe_rules import LATEST
+from gossamer.training.spec.run_spec import RECIPE
 from tests.cli.commands.model.reference_answers import transformers_answer
 from tests.node.daemon.dashboard.chromium import browser, installed, window
 from tests.process.readme_steps import logged, output, write_chats
@@ -26,7 +26,7 @@ QUESTION = "file 7"
 HELD_OUT = Path("chats/validation.jsonl")
 SPEC = f"""
 name = "chats"
-recipe = {LATEST}
+recipe = {RECIPE}
 model = {{ kind = "huggingface", context = 128, lora = {{ rank = 16 }} }}
 data.source = "jsonl"
 train = {{ steps = 30, batch = 2, precision = "fp32" }}

@@ -16,7 +16,7 @@ from pathlib import Path
 import trio
 
 from gossamer.node.status import NodeStatus
-from gossamer.training.spec.recipe_rules import LATEST
+from gossamer.training.spec.run_spec import RECIPE
 from tests.process.network.namespaces import ip, local_network
 from tests.process.single_node import SingleNode
 from tests.process.swarm import ENDLESS, merged_together, until
@@ -34,7 +34,7 @@ def spec_of(width: int) -> str:
     """Return the recipe of new runs, with steps that are cheap for a model of any width."""
     return f"""
         name = "bad-pair"
-        recipe = {LATEST}
+        recipe = {RECIPE}
         model = {{ layers = 3, width = {width}, context = 8 }}
         data.held_out_bytes = 4096
         optimizer.kind = "adamw"

@@ -7,7 +7,7 @@ import pytest
 import trio
 
 from gossamer.cli.testnet.node_process import free_ports
-from gossamer.training.spec.recipe_rules import LATEST
+from gossamer.training.spec.run_spec import RECIPE
 from tests.process.observations import trainers_of
 from tests.process.single_node import SingleNode
 from tests.process.swarm import ENDLESS, WAIT_S_MAX, gossamer, until
@@ -17,7 +17,7 @@ pytestmark = [pytest.mark.system, pytest.mark.usefixtures("preloaded")]
 
 SPEC = f"""
 name = "shifts"
-recipe = {LATEST}
+recipe = {RECIPE}
 model = {{ kind = "huggingface", context = 16, lora = {{ rank = 2 }} }}
 data = {{ source = "text", held_out_bytes = 4096 }}
 train = {{ steps = {ENDLESS}, batch = 2 }}

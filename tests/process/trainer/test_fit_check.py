@@ -9,15 +9,14 @@ from gossamer.node.home.config import NodeConfig
 from gossamer.node.starting.base_model import inspecting_trainer, resolve_base_model
 from gossamer.training.inner.memory.memory_plan import FitError
 from gossamer.training.models import huggingface
-from gossamer.training.spec.recipe_rules import LATEST
-from gossamer.training.spec.run_spec import parse_run_spec
+from gossamer.training.spec.run_spec import RECIPE, parse_run_spec
 from tests.devices import stand_in
 from tests.node.downloads.hub_mock import NAME, open_hub
 from tests.training.tiny_models import save_model
 
 SPEC = parse_run_spec(f"""
 name = "fit"
-recipe = {LATEST}
+recipe = {RECIPE}
 model = {{ kind = "huggingface", name = "{NAME}", context = 16, lora = {{}} }}
 """)
 

@@ -14,8 +14,8 @@ from gossamer.training.spec.adapter_pretraining import AdapterPretraining, with_
 from gossamer.training.spec.defaults import fine_tuning_run
 from gossamer.training.spec.models import HuggingFaceSpec, LoraSpec
 from gossamer.training.spec.pretraining import is_large_text, is_pretraining
-from gossamer.training.spec.recipe_rules import LATEST
 from gossamer.training.spec.run_spec import (
+    RECIPE,
     SpecError,
     canonical_bytes,
     parse_run_spec,
@@ -73,7 +73,7 @@ def test_conversations_continue_with_the_same_rows_in_small_steps():
 
 def test_earlier_recipes_have_no_rows():
     with pytest.raises(SpecError, match="train_rows needs recipe = 6"):
-        parse_run_spec(spec_as_toml(planned(QWEN3_8B, 1e9)).replace(f"recipe = {LATEST}", "recipe = 5"))
+        parse_run_spec(spec_as_toml(planned(QWEN3_8B, 1e9)).replace(f"recipe = {RECIPE}", "recipe = 5"))
 
 
 @given(st.sets(st.integers(0, 300_000), min_size=1))

@@ -16,7 +16,6 @@ from gossamer.training.spec.defaults import (
     for_strangers,
 )
 from gossamer.training.spec.models import HuggingFaceSpec, LoraSpec
-from gossamer.training.spec.recipe_rules import LATEST
 from gossamer.training.spec.run_spec import (
     RunSpec,
     SpecError,
@@ -90,7 +89,7 @@ def test_learning_rate_is_left_to_the_models_weights() -> None:
 
 
 def test_public_run_trains_adapters_with_the_fine_tuning_defaults_of_adamw():
-    text = f'name = "a"\nrecipe = {LATEST}\nmodel = {{ kind = "huggingface", name = "some/model", lora = {{}} }}\n'
+    text = 'name = "a"\nmodel = { kind = "huggingface", name = "some/model", lora = {} }\n'
     default, adamw = parse_run_spec(text), parse_run_spec(text + 'optimizer.kind = "adamw"')
     assert for_strangers(default).optimizer == adamw.optimizer != default.optimizer
 
@@ -108,7 +107,6 @@ def test_public_run_makes_up_for_what_nf2_removes_from_a_sum() -> None:
 @pytest.mark.parametrize(
     ("keys", "problem"),
     [
-        ('recipe = 5\nmerge.newcomers = "earned"', "stewards needs recipe = 6"),
         ("recipe = 6", "stewards need merge.newcomers"),
         ('recipe = 6\nmerge.newcomers = "earned"\nschedule.preset = "every"', "the adaptive schedule"),
     ],

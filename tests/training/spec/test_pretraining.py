@@ -4,10 +4,9 @@ import pytest
 
 from gossamer.training.spec.defaults import for_new_run
 from gossamer.training.spec.pretraining import Pretraining, is_pretraining
-from gossamer.training.spec.recipe_rules import LATEST
-from gossamer.training.spec.run_spec import SpecError, parse_run_spec, spec_as_toml
+from gossamer.training.spec.run_spec import RECIPE, SpecError, parse_run_spec, spec_as_toml
 
-FULL = f'name = "a"\nrecipe = {LATEST}\nmodel.kind = "huggingface"\nmodel.context = 2048\n'
+FULL = f'name = "a"\nrecipe = {RECIPE}\nmodel.kind = "huggingface"\nmodel.context = 2048\n'
 SCRATCH = FULL + "model.from_scratch = true\n"
 SMOL_360M = Pretraining(parameters=362_000_000, width=960, for_gpus=True)
 
@@ -31,7 +30,7 @@ def test_any_length_gives_a_valid_spec_that_can_be_continued(text, tokens):
 
 @pytest.mark.parametrize(
     "text",
-    [SCRATCH + "[model.lora]", SCRATCH + "[one_byte]", SCRATCH.replace(f"recipe = {LATEST}", "recipe = 3")],
+    [SCRATCH + "[model.lora]", SCRATCH + "[one_byte]", SCRATCH.replace(f"recipe = {RECIPE}", "recipe = 3")],
 )
 def test_random_weights_need_a_recent_recipe_and_merges_of_all_weights(text):
     with pytest.raises(SpecError, match="from_scratch"):
@@ -50,7 +49,7 @@ def test_shards_are_chosen_where_sending_takes_most_of_a_merge(text, millions, f
 
 @pytest.mark.parametrize("line", ['outer.wire = "sign"', "optimizer.decay_share = 0.5"])
 def test_recipe_4_keeps_its_rule_and_refuses_the_keys_that_its_nodes_do_not_know(line):
-    earlier = SCRATCH.replace(f"recipe = {LATEST}", "recipe = 4")
+    earlier = SCRATCH.replace(f"recipe = {RECIPE}", "recipe = 4")
     assert parse_run_spec(earlier).adapts_momentum
     with pytest.raises(SpecError, match="needs recipe = 5"):
         parse_run_spec(earlier + line)

@@ -6,8 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from gossamer.training.spec.recipe_rules import LATEST
-from gossamer.training.spec.run_spec import SpecError, check_startable, load_run_spec, parse_run_spec
+from gossamer.training.spec.run_spec import RECIPE, SpecError, check_startable, load_run_spec, parse_run_spec
 
 ONE_BYTE = 'name = "a"\ninit = "shared"\n{top}\n[one_byte]\nstep_size = 1e-2\n{more}'
 MODEL = '[model]\nkind = "huggingface"\nname = "a/b"\ncontext = 16\n'
@@ -23,14 +22,14 @@ MODEL = '[model]\nkind = "huggingface"\nname = "a/b"\ncontext = 16\n'
         (ONE_BYTE.format(top="", more="[train]\naccumulate = 2\n"), "train.accumulate"),
         (ONE_BYTE.format(top="", more=f"{MODEL}[model.lora]\nrank = 4\n"), "needs recipe = 2"),
         (
-            ONE_BYTE.format(top=f"recipe = {LATEST}", more=f"{MODEL}[model.lora]\nrank = 65\n"),
+            ONE_BYTE.format(top=f"recipe = {RECIPE}", more=f"{MODEL}[model.lora]\nrank = 65\n"),
             "rank to 64 or less",
         ),
         (
-            ONE_BYTE.format(top=f"recipe = {LATEST}", more=f"{MODEL}[model.lora]\nfreeze_a = true\n"),
+            ONE_BYTE.format(top=f"recipe = {RECIPE}", more=f"{MODEL}[model.lora]\nfreeze_a = true\n"),
             "model.lora.freeze_a",
         ),
-        (ONE_BYTE.format(top=f"recipe = {LATEST}", more=f"pool = 4\n{MODEL}[model.lora]\n"), "one_byte.pool"),
+        (ONE_BYTE.format(top=f"recipe = {RECIPE}", more=f"pool = 4\n{MODEL}[model.lora]\n"), "one_byte.pool"),
         (
             ONE_BYTE.format(top="", more="probes = 9\nbatch_records = 8\n"),
             "one_byte.batch_records",

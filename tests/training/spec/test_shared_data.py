@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 
 from gossamer.node.data_text import data_text
-from gossamer.training.spec.recipe_rules import LATEST
 from gossamer.training.spec.run_spec import (
+    RECIPE,
     SpecError,
     canonical_bytes,
     parse_run_spec,
@@ -22,7 +22,7 @@ ON_HUB = {"name": "acme/chats", "revision": "cd" * 20}
 
 def spec_with(shared, **fields):
     data = {"source": "jsonl"} | ({} if shared is None else {"shared": PINNED | shared})
-    return spec_from_fields({"name": "a", "recipe": LATEST, "data": data} | fields, origin="of the test")
+    return spec_from_fields({"name": "a", "recipe": RECIPE, "data": data} | fields, origin="of the test")
 
 
 def test_section_survives_both_forms_and_is_absent_from_other_runs():

@@ -24,9 +24,8 @@ from gossamer.training.data.loading.location import DataLocation
 from gossamer.training.inner.rate_rules import tuning_rate
 from gossamer.training.inner.trainer import Trainer
 from gossamer.training.models.pretrained import Pretrained
-from gossamer.training.spec.recipe_rules import LATEST
 from gossamer.training.spec.recommended import FULL_TUNING_RATE
-from gossamer.training.spec.run_spec import load_run_spec, run_id
+from gossamer.training.spec.run_spec import RECIPE, load_run_spec, run_id
 from gossamer.training.tokens.run_rules import with_run_rules
 from tests.cli.commands.planning.new_models import CONFIG, INPUTS, planned
 from tests.cli.commands.planning.new_models import starts as starts
@@ -179,7 +178,7 @@ def write_spec(recipe):
     return "--run", "run.toml", "--base", "model", *INPUTS[2:]
 
 
-@pytest.mark.parametrize("recipe", [4, LATEST])
+@pytest.mark.parametrize("recipe", [4, RECIPE])
 def test_only_recipe_4_keeps_a_padding_row_of_zeros(ok, home, recipe):
     edit_json(CONFIG, pad_token_id=0)
     ok("run", *write_spec(recipe))
@@ -187,7 +186,7 @@ def test_only_recipe_4_keeps_a_padding_row_of_zeros(ok, home, recipe):
     assert load_file(file)["model.embed_tokens.weight"].any(1).all() == (recipe != 4)
 
 
-@pytest.mark.parametrize("recipe", [4, LATEST])
+@pytest.mark.parametrize("recipe", [4, RECIPE])
 def test_more_training_reads_on_at_a_rate_for_its_length(ok, train, recipe):
     Path("notes.txt").write_text("".join(f"file {number}\n<|endoftext|>\n" for number in range(500)))
     first = train(*write_spec(recipe))

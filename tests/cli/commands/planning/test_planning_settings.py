@@ -16,14 +16,13 @@ from gossamer.node.planning.step_time import LocalModel
 from gossamer.node.state.checkpoints import Checkpoints
 from gossamer.training.data.loading.user_data import UserData
 from gossamer.training.models.pretrained import Pretrained
-from gossamer.training.spec.recipe_rules import LATEST
-from gossamer.training.spec.run_spec import canonical_bytes, parse_run_spec, run_id
+from gossamer.training.spec.run_spec import RECIPE, canonical_bytes, parse_run_spec, run_id
 from tests.training.tiny_models import save_model
 
 COMMANDS = ["train new new.toml --lora", "train continue more.toml", "run", "data show"]
 EARLIER = f"""
 name = "earlier"
-recipe = {LATEST}
+recipe = {RECIPE}
 model = {{ kind = "huggingface", context = 32, lora = {{ rank = 4 }} }}
 data = {{ source = "jsonl" }}
 """

@@ -19,8 +19,7 @@ from gossamer.node.planning.process import plan_in_subprocess
 from gossamer.node.starting import base_model, preparing
 from gossamer.node.state.checkpoints import Checkpoints
 from gossamer.training.spec.defaults import is_for_strangers
-from gossamer.training.spec.recipe_rules import LATEST
-from gossamer.training.spec.run_spec import parse_run_spec
+from gossamer.training.spec.run_spec import RECIPE, parse_run_spec
 from tests.cli.commands.canned import ENTRY
 from tests.cli.commands.starts import INVITE, record_starts
 from tests.training.tiny_models import save_model
@@ -164,7 +163,7 @@ def test_adapters_on_the_hub_are_downloaded_as_the_base(monkeypatch, tmp_path):
     monkeypatch.setattr(hub, "download", download)
     request, text = (
         "org/adapters",
-        f'name = "a"\nrecipe = {LATEST}\n[model]\nkind = "huggingface"\n',
+        f'name = "a"\nrecipe = {RECIPE}\n[model]\nkind = "huggingface"\n',
     )
     assert base_model.base_of(request, parse_run_spec(text + "[model.lora]")) is None
     adapted = parse_run_spec(text + "[model.lora]\nfrom_adapter = true")

@@ -20,14 +20,13 @@ from gossamer.node.trainer.building import build_trainer
 from gossamer.node.trainer.protocol import Prepare
 from gossamer.training.inner.optimizers import learning_rate
 from gossamer.training.inner.trainer import Trainer
-from gossamer.training.spec.recipe_rules import LATEST
-from gossamer.training.spec.run_spec import canonical_bytes, load_run_spec, parse_run_spec, run_id
+from gossamer.training.spec.run_spec import RECIPE, canonical_bytes, load_run_spec, parse_run_spec, run_id
 from tests.cli.commands.stored_runs import store_run
 from tests.gossip.merge.rules.records import PEERS, committed, record_on
 
 SPEC = parse_run_spec(f"""
 name = "notes"
-recipe = {LATEST}
+recipe = {RECIPE}
 model = {{ layers = 1, width = 8, heads = 1, context = 32 }}
 data = {{ source = "text", held_out_bytes = 4096 }}
 train = {{ steps = 44, batch = 4 }}

@@ -21,8 +21,7 @@ from gossamer.node.model.last_result import stored_model
 from gossamer.node.runs.past_runs import past_run
 from gossamer.node.runs.trained_data import DataRecorder, TrainedData
 from gossamer.training.models.adapters.lora import peft_key
-from gossamer.training.spec.recipe_rules import LATEST
-from gossamer.training.spec.run_spec import load_run_spec, parse_run_spec
+from gossamer.training.spec.run_spec import RECIPE, load_run_spec, parse_run_spec
 from tests.cli.commands.stored_runs import OLD, store_run, store_text_run
 from tests.cli.commands.stored_runs import stored_weights as stored_weights
 from tests.cli.commands.stored_runs import trainer as trainer
@@ -99,7 +98,7 @@ def test_old_run_and_its_export_continue_alike(gossamer, home, tmp_path):
     run = make_run(tmp_path, change_model=forget_end)
     store_text_run(home, run.base)
     spec, _, weights = continued(gossamer, home, run.data)
-    assert (spec.recipe, spec.model.lora.train_tokens) == (LATEST, ("<|im_end|>",))
+    assert (spec.recipe, spec.model.lora.train_tokens) == (RECIPE, ("<|im_end|>",))
 
     gossamer("export", "--which", "live", "--out", "adapter")
     exported = load_file("adapter/adapter_model.safetensors")

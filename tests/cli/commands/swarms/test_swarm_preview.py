@@ -48,11 +48,10 @@ from gossamer.p2p.identity.keys import Identity
 from gossamer.p2p.libp2p.transport import open_libp2p
 from gossamer.p2p.streams.rpc import serve_calls
 from gossamer.training.spec.defaults import for_strangers
-from gossamer.training.spec.recipe_rules import LATEST
-from gossamer.training.spec.run_spec import canonical_bytes, parse_run_spec, run_id
+from gossamer.training.spec.run_spec import RECIPE, canonical_bytes, parse_run_spec, run_id
 from tests.cli.conftest import Gossamer
 
-FRIENDS = f'name = "helpers"\nrecipe = {LATEST}\n[data]\nsource = "jsonl"\n[train]\nsteps = 400\n'
+FRIENDS = f'name = "helpers"\nrecipe = {RECIPE}\n[data]\nsource = "jsonl"\n[train]\nsteps = 400\n'
 SPEC = for_strangers(parse_run_spec(FRIENDS))
 RUN = run_id(SPEC).hex()
 OVERVIEW = Overview(
