@@ -112,11 +112,15 @@ def refused(capfd):
 
 
 async def initial_weights(run_id):
+    """Hash the weights with which a successor begins. It may train further tokens, whose changes begin at zero."""
     home = Home.at(Path("home"))
     run = past_run(home, bytes.fromhex(run_id))
-    model, layout = await stored_model(home, run, run.spec)
-    tensors = await stored_initial_weights(home, run, model, layout)
-    return model_hash(run.spec, torch.cat([each.flatten() for each in tensors.values()])).hex()[:8]
+    closed = past_run(home, bytes.fromhex(run.spec.earlier.runs[-1].id))
+    tensors = await stored_initial_weights(home, run, *await stored_model(home, run, run.spec))
+    _, layout = await stored_model(home, closed, closed.spec)
+    values = torch.cat([tensors.pop(span.name).flatten() for span in layout.spans])
+    assert not any(each.any() for each in tensors.values())
+    return model_hash(closed.spec, values).hex()[:8]
 
 
 def exported(ask, *options):
