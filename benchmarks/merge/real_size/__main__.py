@@ -49,6 +49,9 @@ DEFAULT_CASES = (
     "join-size1700",
     "join-members11-joiners8",
     "crowd-members32-age1-partitions128",
+    "launch-members16-public-watch60",
+    "launch-members32-public",
+    "launch-members32-public-slowdown6",
     *CRASHES,
 )
 

@@ -4,14 +4,20 @@ from __future__ import annotations
 
 import re
 from dataclasses import dataclass
-from functools import cached_property
+from functools import cache, cached_property
 from typing import Any
 
 from msgspec import UNSET
 from msgspec.structs import replace
 
+from benchmarks.memory.models import MODELS, continued_pretraining_spec
 from benchmarks.merge.stand_in import MBIT, VALUES
 from gossamer.netsim.plan.jobs import ONE_EPOCH, WIDTH
+from gossamer.node.planning.epoch import Epoch
+from gossamer.node.planning.length import Length
+from gossamer.node.planning.request import with_traffic_budget
+from gossamer.node.planning.shared_data import with_shared_data
+from gossamer.training.spec.adapter_pretraining import USUAL_TOKENS
 from gossamer.training.spec.defaults import fine_tuning_run, for_strangers
 from gossamer.training.spec.models import HuggingFaceSpec
 from gossamer.training.spec.pretraining import SHARDS, Pretraining
@@ -35,6 +41,12 @@ PUBLIC_ROTATION_BYTES_PER_VALUE = 0.6
 """The same if sums are replicated."""
 ROTATION_S_PER_MILLION = 0.15
 """On fast links, the budget for disk writes sets the interval between merges."""
+
+TEACHING_SCRIPTS = ("launch", "orphaned")
+"""They run the README's job instead: adapters teach an 8B model a billion tokens."""
+TEACHING_MILLIONS, TEACHING_STEP_S = 416, 13.6
+TEACHING_DOWNLOAD_BYTES = 20_400_000_000
+"""The base model and the text, which count against the traffic budget."""
 
 WORDS = {
     "membersN": "N members instead of 4, including those that join",
@@ -88,7 +100,7 @@ class Case:
     def parse(cls, name: str) -> Case:
         """Parse ``SCRIPT-WORD-...``. Raises ValueError."""
         script, *words = name.split("-")
-        fields: dict[str, Any] = {}
+        fields: dict[str, Any] = {"size": TEACHING_MILLIONS} if script in TEACHING_SCRIPTS else {}
         for word in words:
             if re.sub(r"[1-9]\d*$", "N", word) not in WORDS or not word.islower():
                 raise ValueError(f"unknown word {word!r}; the words are {', '.join(WORDS)}")
@@ -122,8 +134,25 @@ class Case:
         """Whether the case counts steps in the weights. That takes a slower learner."""
         return self.script == "crash"
 
+    @property
+    def is_teaching(self) -> bool:
+        return self.script in TEACHING_SCRIPTS
+
     @cached_property
     def spec(self) -> RunSpec:
+        spec = self._teaching_spec() if self.is_teaching else self._pretraining_spec()
+        return for_strangers(spec) if self.public else spec
+
+    def _teaching_spec(self) -> RunSpec:
+        spec = teaching_spec()
+        assert spec.shared_data
+        shared = replace(spec.shared_data, size_bytes=TEACHING_DOWNLOAD_BYTES)
+        if self.hours:
+            shared = replace(shared, epochs=UNSET, swarm_epochs_max=UNSET)
+            spec = replace(spec, train=replace(spec.train, steps=round(3600 * self.hours / TEACHING_STEP_S)))
+        return with_traffic_budget(with_shared_data(spec, shared), round(self.budget * 1e9) or None)
+
+    def _pretraining_spec(self) -> RunSpec:
         """The spec of ``gossamer run --from-scratch --share-data`` on a machine with a GPU."""
         model = HuggingFaceSpec(from_scratch=True, context=CONTEXT)
         spec = fine_tuning_run(
@@ -136,18 +165,17 @@ class Case:
         shared = replace(ONE_EPOCH, swarm_epochs_max=4.0)
         if self.hours:
             steps, shared = round(3600 * self.hours / self._step_s(spec)), replace(ONE_EPOCH, epochs=UNSET)
-        spec = replace(
+        return replace(
             spec,
             schedule=replace(spec.schedule, traffic_bytes_max=round(self.budget * 1e9) or UNSET),
             data=replace(spec.data, shared=shared),
             train=replace(spec.train, steps=steps),
             exchange=replace(spec.exchange, every_steps=merge_steps(steps, spec.model_shards)),
         )
-        return for_strangers(spec) if self.public else spec
 
     @property
     def step_s(self) -> float:
-        return self._step_s(self.spec)
+        return self.slowdown * TEACHING_STEP_S if self.is_teaching else self._step_s(self.spec)
 
     def _step_s(self, spec: RunSpec) -> float:
         return self.slowdown * _tokens_per_step(spec) / TOKENS_PER_S * self.size / MILLIONS
@@ -171,6 +199,14 @@ class Case:
         """The time in which every joiner would get the state if the links carried nothing else."""
         uplinks = min(self.holders / self.joiners, DOWN_MBIT / self.up)
         return self.upload_s(STATE_BYTES_PER_VALUE) / uplinks
+
+
+@cache
+def teaching_spec() -> RunSpec:
+    """Return the plan for a billion tokens and an 8B model."""
+    spec = continued_pretraining_spec(MODELS["Qwen3-8B"])
+    spec = with_shared_data(spec, replace(ONE_EPOCH, swarm_epochs_max=4.0))
+    return Length(spec, 1, Epoch(0), None).with_steps(USUAL_TOKENS // spec.step_tokens).spec
 
 
 def _tokens_per_step(spec: RunSpec) -> int:

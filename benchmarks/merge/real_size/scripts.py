@@ -12,6 +12,7 @@ import trio
 from benchmarks.merge.real_size.cases import MILLIONS, STATE_BYTES_PER_VALUE, UP_MBIT, Case
 from benchmarks.merge.real_size.costs import costs
 from benchmarks.merge.real_size.crash import crash
+from benchmarks.merge.real_size.launch import launch
 from benchmarks.merge.real_size.spike import spike
 from benchmarks.merge.real_size.swarm import SETUP_TIMEOUT_S, Swarm, node_of, until
 from benchmarks.merge.real_size.traffic import budget, limit
@@ -274,6 +275,7 @@ SCRIPTS = {
         limit,
         budget,
         spike,
+        launch,
     )
 }
 

@@ -108,10 +108,12 @@ class Swarm:
 
     def _add_machine(self) -> SimMachine:
         case = self.case
+        is_full_speed = case.script == "launch" and not self.world.machines
+        step_s = case.step_s / (case.slowdown if is_full_speed else 1)
         machine = self.world.add_machine(
             disk=SimDisk(capacity_bytes=2 * case.quota * case.values) if case.quota else None,
             costs=Costs.of_model(
-                case.values, step_s=case.step_s * self._rng.uniform(0.97, 1.03), partitions=self._partitions
+                case.values, step_s=step_s * self._rng.uniform(0.97, 1.03), partitions=self._partitions
             ),
         )
         self.set_downlink(machine, DOWN_MBIT)
@@ -134,8 +136,7 @@ class Swarm:
             for machine in founders:
                 await self.start(machine)
                 self.add_bypass(node_of(machine))
-            self.nursery.start_soon(self._watch_swarm)
-            self.nursery.start_soon(self._watch_status)
+            self.watch()
         self.require(
             know_each_other([node_of(each) for each in founders]), "the case never reached the start"
         )
@@ -146,6 +147,11 @@ class Swarm:
         shards = self.case.spec.model_shards
         await self.reach("a rotation over the links", lambda: len(merges) > shards)
         self.usual_rotation_s = merges[shards].at_s - merges[0].at_s
+
+    def watch(self) -> None:
+        """Begin the checks and the observations, which need a running founder."""
+        self.nursery.start_soon(self._watch_swarm)
+        self.nursery.start_soon(self._watch_status)
 
     async def admit(self, machines: Sequence[SimMachine]) -> None:
         """Let latecomers catch up without their links, and wait until they are in a merge."""

@@ -12,14 +12,13 @@ from __future__ import annotations
 import argparse
 from collections.abc import Sequence
 from dataclasses import dataclass
-from functools import cache
 from pathlib import Path
 
 from blake3 import blake3
 from msgspec.structs import replace
 
-from benchmarks.memory.models import MODELS, continued_pretraining_spec, workload_for
-from benchmarks.merge.real_size.cases import ONE_EPOCH
+from benchmarks.memory.models import MODELS, workload_for
+from benchmarks.merge.real_size.cases import teaching_spec
 from benchmarks.quality.language.job import Job
 from benchmarks.quality.pretraining.replay import Replay
 from benchmarks.quality.pretraining.rows import stored_cycle
@@ -31,9 +30,6 @@ from benchmarks.quality.worth.__main__ import set_up_trials
 from benchmarks.quality.worth.store import Outcome, Trials
 from benchmarks.sim.experiments import as_markdown
 from gossamer.netsim.run.worth import descend, with_learning_rate, worth_of
-from gossamer.node.planning.epoch import Epoch
-from gossamer.node.planning.length import Length
-from gossamer.node.planning.shared_data import with_shared_data
 from gossamer.training.spec.adapter_pretraining import USUAL_TOKENS
 from gossamer.training.spec.recommended import ADAPTERS_RATE
 from gossamer.training.spec.run_spec import RunSpec
@@ -52,29 +48,23 @@ LENGTHS = (0.35, 0.6, 1.0, 1.5, 2.25)
 """Of the single machine's runs, as multiples of the default."""
 
 
-@cache
-def real_spec() -> RunSpec:
-    spec = with_shared_data(continued_pretraining_spec(REAL_MODEL), replace(ONE_EPOCH, swarm_epochs_max=4.0))
-    return Length(spec, 1, Epoch(0), None).with_steps(USUAL_TOKENS // spec.step_tokens).spec
-
-
 class TeachingSwarm(Swarm):
-    def real_spec(self) -> RunSpec:
-        return real_spec()
+    def teaching_spec(self) -> RunSpec:
+        return teaching_spec()
 
 
 def swarm_of(members: int) -> Swarm:
-    millions = round(workload_for(REAL_MODEL, real_spec()).trained / 1e6)
+    millions = round(workload_for(REAL_MODEL, teaching_spec()).trained / 1e6)
     return TeachingSwarm((Member(),) * members, millions=millions, alone_s=ALONE_S)
 
 
 def small_job() -> Job:
-    return Job("EleutherAI/pythia-14m", "de", real_spec().train.steps * STEP_TOKENS, context=STEP_TOKENS)
+    return Job("EleutherAI/pythia-14m", "de", teaching_spec().train.steps * STEP_TOKENS, context=STEP_TOKENS)
 
 
 def small_spec(seed: int) -> RunSpec:
     """Return the real job's spec, with the small model and steps of one sequence."""
-    real, small = real_spec(), small_job().adapters(RANK)
+    real, small = teaching_spec(), small_job().adapters(RANK)
     return replace(
         real,
         seed=seed,
@@ -138,7 +128,7 @@ def replay(swarm: Swarm, cycle: Cycle, spec: RunSpec) -> Outcome:
 
 def swarm_outcome(members: int, spec: RunSpec, file: Path, description: str) -> tuple[Cycle, Outcome]:
     swarm = swarm_of(members)
-    cycle = stored_cycle(swarm, real_spec())
+    cycle = stored_cycle(swarm, teaching_spec())
     return cycle, Trials(file).outcome(_key(spec, cycle), description, lambda: replay(swarm, cycle, spec))
 
 
