@@ -7,10 +7,9 @@ from functools import cache
 import numpy as np
 
 from gossamer.netsim.learners.quadratic import Floats, Quadratic, QuadraticProblem
-from gossamer.training.outer.partitions import LARGE_PARTITIONS_MAX
 
 MBIT = 1e6 / 8
-VALUES = LARGE_PARTITIONS_MAX * 2048
+VALUES = 16 * 2048
 """Each partition gets enough values for the statistics of robust aggregation."""
 PROBLEM = QuadraticProblem(dimension=VALUES, noise=4.0, curvature_spread=1.0, learning_rate=2e-5)
 
