@@ -11,7 +11,8 @@ import trio
 from msgspec import UNSET
 from msgspec.structs import replace
 
-from benchmarks.quality.language.swarms import real_spec, swarm_of
+from benchmarks.merge.real_size.cases import teaching_spec
+from benchmarks.quality.language.swarms import swarm_of
 from benchmarks.quality.pretraining.jobs import with_steps
 from benchmarks.quality.pretraining.swarms import Member, Swarm
 from benchmarks.quality.pretraining.team import Team, Turns
@@ -132,5 +133,5 @@ class CardJob:
             spec,
             model=replace(spec.model, context=context),
             train=replace(spec.train, steps=steps, batch=batch, accumulate=UNSET),
-            optimizer=replace(real_spec().optimizer, warmup_steps=warmup_steps(steps)),
+            optimizer=replace(teaching_spec().optimizer, warmup_steps=warmup_steps(steps)),
         )
