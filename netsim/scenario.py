@@ -247,7 +247,7 @@ class Pause(_Fault, frozen=True, kw_only=True, tag="pause"):
 
 
 class Finish(_Fault, frozen=True, kw_only=True, tag="finish"):
-    """The machines' users run ``gossamer finish``, with ``--in`` if ``in_s`` is set. Stewards decide alone."""
+    """The machines' users run ``gossamer finish --now``, or ``--in`` if ``in_s`` is set. Stewards decide alone."""
 
     in_s: Range = 0.0
 
@@ -330,7 +330,7 @@ class LivenessSpec(_Section, frozen=True, kw_only=True):
     reunion_s_max: Seconds = 0.0
     """How long the members may take to share a head with all their earlier steps. The times below count from then."""
     finish_after_s: Seconds = 0.0
-    """If set, the members ask to finish the run this long into the phase, as with ``gossamer finish``."""
+    """If set, the members ask to finish the run this long into the phase, as with ``gossamer finish --now``."""
     ailing_after_s: Seconds = 0.0
     """If set, the machines outside the core stay on. This long into the phase, their disks fill up or they hang."""
     settled_s: Seconds = 0.0

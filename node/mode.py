@@ -115,8 +115,11 @@ class Mode(Protocol):
     async def vote_rollback(self, height: int | None) -> None:
         """Vote to return to the merge at ``height``, or withdraw the vote."""
 
-    def request_finish(self, *, cancel: bool, in_s: float = 0.0) -> FinishVotes:
-        """Ask to end the run in ``in_s`` seconds with a final merge, or withdraw that."""
+    def request_finish(self, *, cancel: bool, in_s: float | None = 0.0) -> FinishVotes:
+        """Ask to end the run in ``in_s`` seconds with a final merge, or withdraw that.
+
+        None asks for a short decay, which never puts off an end that is already agreed.
+        """
 
     async def preview_merge(self, bytes_max: int) -> MergePreview:
         """Evaluate what a merge would yield now, without adopting it."""

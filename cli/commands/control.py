@@ -115,36 +115,40 @@ def finish(
             help="End after this time, such as 6h, and go through the rest of the learning rate's decay by then.",
         ),
     ] = None,
+    now: Annotated[
+        bool, typer.Option("--now", help="End with the next merge. Skipping the decay gives a worse model.")
+    ] = False,
 ) -> None:
-    """End the run for all members, without waiting for the remaining steps.
+    """End the run for all members, after a short decay of the learning rate.
 
-    In a run with stewards, any of them decides alone, and can move or cancel a deadline.
+    The decay takes about a tenth of the time trained so far, and at most an hour. In a run with stewards, any of them
+    decides alone, and can move or cancel a deadline.
 
     Otherwise it takes effect once half of the members have asked. An agreed time can be brought forward, but not put
-    off. Without --in, a request lasts until its node stops.
+    off. With --now, a request lasts until its node stops.
     """
     from gossamer.gossip.membership.messages import FINISH_IN_S_MAX
     from gossamer.node.daemon.control.socket import Finish
 
-    if in_s and (cancel or in_s > FINISH_IN_S_MAX):
-        raise typer.BadParameter(
-            "omit it with --cancel" if cancel else "the limit is a year", param_hint="--in"
-        )
-    request = Finish(cancel=cancel, in_s=in_s) if in_s else Finish(cancel=cancel)
+    if cancel + now + (in_s is not None) > 1:
+        raise typer.BadParameter("give only one of them", param_hint="--in, --now and --cancel")
+    if in_s and in_s > FINISH_IN_S_MAX:
+        raise typer.BadParameter("the limit is a year", param_hint="--in")
+    request = Finish(cancel=cancel, in_s=0.0 if now else in_s)
     answer: FinishVotes = common.request("finish", request, result_type=FinishVotes)
-    common.print(answer, _finish_text(answer, in_s))
+    common.print(answer, _finish_text(answer, " --now" if now else " --in TIME" if in_s else ""))
 
 
-def _finish_text(answer: FinishVotes, in_s: int | None) -> str:
+def _finish_text(answer: FinishVotes, option: str) -> str:
     agreed = f"the run ends within {duration(answer.ends_in_s)}" if answer.ends_in_s else ""
     if (missing := answer.votes_needed - answer.votes) <= 0:
-        return agreed or "the run ends as soon as the members have combined their last steps"
+        if not agreed:
+            return "the run ends as soon as the members have combined their last steps"
+        return f"{agreed}, once its learning rate has decayed; to end it at once: gossamer finish --now"
     if answer.by_steward:
         return "the run continues to its planned end"
     state = f"{agreed}; to end it sooner" if agreed else "the run continues; to end it"
-    return f"{state}, {pluralize(missing, 'more member')} must run: gossamer finish" + (
-        " --in TIME" if in_s else ""
-    )
+    return f"{state}, {pluralize(missing, 'more member')} must run: gossamer finish{option}"
 
 
 @command(merge_app, "now")

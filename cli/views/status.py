@@ -491,7 +491,9 @@ def _pause_lines(status: NodeStatus, names: Mapping[str, str]) -> list[tuple[str
     if peer is None or peer not in names:
         return []
     slowest = escape(names[peer])
-    return [("pauses", f"so that the data of {slowest} is learned too; to end the run now: gossamer finish")]
+    return [
+        ("pauses", f"so that the data of {slowest} is learned too; to end the run early: gossamer finish")
+    ]
 
 
 def _merge_text(status: NodeStatus) -> str:

@@ -138,7 +138,7 @@ class AdapterMode(OneByteMode):
 
     # --- training -----------------------------------------------------------------------------------------------------
 
-    def request_finish(self, *, cancel: bool, in_s: float = 0.0) -> FinishVotes:
+    def request_finish(self, *, cancel: bool, in_s: float | None = 0.0) -> FinishVotes:
         self._check_loaded()
         if self._finished():
             raise already_finished()

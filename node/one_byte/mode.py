@@ -153,7 +153,7 @@ class OneByteMode:
     async def vote_rollback(self, height: int | None) -> None:
         raise _nothing_to_merge()
 
-    def request_finish(self, *, cancel: bool, in_s: float = 0.0) -> FinishVotes:
+    def request_finish(self, *, cancel: bool, in_s: float | None = 0.0) -> FinishVotes:
         raise GossamerError(
             "this run cannot be ended for all members",
             why="in one-byte mode, that needs adapters",

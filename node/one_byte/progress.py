@@ -23,7 +23,7 @@ from gossamer.node.one_byte.mode import has_steps_left
 from gossamer.node.peers.heartbeat_fields import is_keeper
 from gossamer.node.progress.curve_recorder import CurveRecorder
 from gossamer.node.progress.data_sharing import DataSharing
-from gossamer.node.progress.deadline import Deadline
+from gossamer.node.progress.deadline import Deadline, short_decay_s
 from gossamer.node.progress.readings import sequences_read
 from gossamer.node.status import FinishVotes, NodeStatus
 from gossamer.training.data.sharing import SharedReader
@@ -92,10 +92,21 @@ class RunProgress:
 
     # --- finishing on request -----------------------------------------------------------------------------------------
 
-    def request_finish(self, in_s: float) -> FinishVotes:
-        """Infinity withdraws the request."""
-        self._requests.ask(in_s)
+    def request_finish(self, in_s: float | None) -> FinishVotes:
+        """Infinity withdraws the request, and None asks for a short decay."""
+        self._requests.ask(self._short_decay_s() if in_s is None else in_s)
         return self._votes()
+
+    def _short_decay_s(self) -> float:
+        beats = [beat for _, beat, _ in self._members.latest_heartbeats(trio.current_time())]
+        speed = max([self._node.steps_per_s, *(beat.steps_per_s for beat in beats)])
+        agreed_s = self._votes().ends_in_s
+        if (
+            speed and agreed_s is None
+        ):  # The run's own speed includes skipped steps, but also those of a deadline.
+            speed = self._speed.steps_per_s() or speed
+        decay_s = short_decay_s(self._learner.position, speed, is_paused=self._node.pause.is_active)
+        return decay_s if agreed_s is None else min(decay_s, agreed_s)
 
     def _votes(self) -> FinishVotes:
         members = self._members.members(trio.current_time())

@@ -1,4 +1,4 @@
-"""Spreads the rest of the schedule over the time until an agreed end (``gossamer finish --in``). No I/O.
+"""Spreads the rest of the schedule over the time until an agreed end (``gossamer finish``). No I/O.
 
 Members skip steps of the schedule, so the learning rate completes its decay however many of them train.
 """
@@ -8,6 +8,22 @@ from __future__ import annotations
 import math
 
 NEAR_S = 60.0
+DECAY_SHARE, DECAY_S_MAX = 0.1, 3600.0
+DECAY_STEPS_MIN, DECAY_MERGES_MIN = 20, 4
+UNTIMED_DECAY_S = 120.0
+"""For a node that has just started, and knows no member's speed yet."""
+
+
+def short_decay_s(step: float, steps_per_s: float, *, merge_s: float = 0.0, is_paused: bool) -> float:
+    """Return the deadline of a plain ``gossamer finish``, in a run that is at ``step`` and merges every ``merge_s``.
+
+    It is a share of the time trained so far, or more if that has too few steps or merges. It never exceeds that time.
+    """
+    if not steps_per_s:
+        return UNTIMED_DECAY_S if step and not is_paused else 0.0
+    trained_s = step / steps_per_s
+    wanted_s = max(DECAY_SHARE * trained_s, DECAY_STEPS_MIN / steps_per_s, DECAY_MERGES_MIN * merge_s)
+    return min(wanted_s, trained_s, DECAY_S_MAX)
 
 
 class Deadline:

@@ -292,8 +292,8 @@ class WeightsMode:
     async def merge_now(self, timeout_s: float) -> MergeReport:
         return await self.driver.merge_now(timeout_s)
 
-    def request_finish(self, *, cancel: bool, in_s: float = 0.0) -> FinishVotes:
-        return self.early_stopping.request(self.merger, cancel=cancel, in_s=in_s)
+    def request_finish(self, *, cancel: bool, in_s: float | None = 0.0) -> FinishVotes:
+        return self.early_stopping.request(self.merger, self.pace, cancel=cancel, in_s=in_s)
 
     def train_alone(self) -> bool:
         return self.volunteering.insist()

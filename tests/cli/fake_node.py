@@ -194,7 +194,8 @@ class FakeNode:
         return {"settled": False}
 
     async def _finish(self, params):
-        return {"votes": 1 if params.cancel else 2, "votes_needed": 2, "ends_in_s": params.in_s}
+        ends_in_s = 720 if params.in_s is None else params.in_s
+        return {"votes": 1 if params.cancel else 2, "votes_needed": 2, "ends_in_s": ends_in_s}
 
     async def _merge_now(self, _: object) -> object:
         return MERGE

@@ -158,7 +158,7 @@ def test_it_exports_the_same_weights_and_its_successor_starts_from_them_and_fini
         ask("resume")
         if closed.left > WHOLE_STEPS_MAX:
             status_when(ask, process, head)
-            ask("finish")
+            ask("finish", "--now")
         status = status_when(ask, process, has_result)
         assert status["result"]["verdict_text"].endswith(MAYBE_TRAINED)
         assert exported(ask, "--which", "merged") not in (closed.merged, closed.live)

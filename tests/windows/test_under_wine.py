@@ -143,7 +143,7 @@ def test_mixed_swarm(wine: Wine, linux: Process, tmp_path: Path) -> None:
     top.type("q")
     assert top.wait() == 0
 
-    wine.gossamer("finish", *home)
+    wine.gossamer("finish", "--now", *home)
     wait_for(lambda: {status_in(each).get("phase") for each in (ours, theirs)} == {"finished"}, node, linux)
     assert gossamer("export", "--home", theirs, "--out", tmp_path / "from-linux").returncode == 0
     for _ in range(2):  # The second export replaces the first.

@@ -1,9 +1,10 @@
-"""Compare two ways to end a pretraining run early, with production nodes in the simulator.
+"""Compare the ways to end a pretraining run early, with production nodes in the simulator.
 
     python -m benchmarks.quality.pretraining.deadline
 
 At 30% of the planned time, one of two members runs ``gossamer finish --in``, for an end at 36%. Both are restarted in
-between. The rivals are ``gossamer finish`` at 36%, and a run that was planned for that length.
+between. The rivals end at about the same time: ``gossamer finish`` at 33%, ``gossamer finish --now`` at 36%, and a run
+that was planned for that length.
 """
 
 from __future__ import annotations
@@ -29,8 +30,8 @@ from gossamer.training.spec.run_spec import RunSpec
 PAIR = Swarm((Member(),) * 2)
 SEEDS = (1, 2)
 PLANNED_S = 1000.0
-ASKED, RESTARTED, ENDED = 0.30, 0.32, 0.36
-ENDINGS = ("finish --in", "finish", "planned")
+ASKED, RESTARTED, DECAYING, ENDED = 0.30, 0.32, 0.33, 0.36
+ENDINGS = ("finish --in", "finish", "finish --now", "planned")
 
 
 def spec_for(ending: str, seed: int) -> RunSpec:
@@ -56,6 +57,9 @@ async def end_early(world: World, ending: str) -> None:
         await world.leave(machine.number)
     nodes = await world.start_all()
     if ending == "finish":
+        await trio.sleep_until(DECAYING * PLANNED_S)
+        nodes[0].mode.request_finish(cancel=False, in_s=None)
+    if ending == "finish --now":
         await trio.sleep_until(ENDED * PLANNED_S)
         nodes[0].mode.request_finish(cancel=False)
     for node in nodes:

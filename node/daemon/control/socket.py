@@ -113,10 +113,10 @@ class Rollback(Params, frozen=True):
 
 
 class Finish(Params, frozen=True, omit_defaults=True):
-    """``finish`` -> FinishVotes: ask to end the run in ``in_s`` seconds; with ``cancel``, withdraw that."""
+    """``finish`` -> FinishVotes: ask to end the run after a short decay, or ``in_s``; ``cancel`` withdraws that."""
 
     cancel: bool = False
-    in_s: Annotated[float, msgspec.Meta(ge=0, le=FINISH_IN_S_MAX)] = 0.0
+    in_s: Annotated[float, msgspec.Meta(ge=0, le=FINISH_IN_S_MAX)] | None = None
 
 
 class PreviewMerge(Params, frozen=True):

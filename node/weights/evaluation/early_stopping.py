@@ -27,6 +27,7 @@ from gossamer.node.node import Node
 from gossamer.node.peers.heartbeat_fields import Signals
 from gossamer.node.progress.curve_recorder import CurveRecorder
 from gossamer.node.status import FinishVotes
+from gossamer.node.weights.pacing.pace import Pace
 from gossamer.node.weights.pacing.pauses import paused_members
 from gossamer.node.weights.pacing.schedule import Finished, NodeSchedule
 from gossamer.p2p.transport import PeerId
@@ -72,8 +73,8 @@ class EarlyStopping:
         # A member that was away learns from the others' votes why the run has ended.
         return self._wants_stop or self._recorder.curve.stopped_early
 
-    def request(self, merger: Merger, *, cancel: bool, in_s: float) -> FinishVotes:
-        """Ask to end the run in ``in_s`` seconds, or withdraw that. Raises GossamerError if this run cannot."""
+    def request(self, merger: Merger, pace: Pace, *, cancel: bool, in_s: float | None) -> FinishVotes:
+        """Implements ``Mode.request_finish``. Raises GossamerError if this run cannot end on request."""
         if not self._takes_requests:
             raise GossamerError(
                 "this run cannot be finished on request",
@@ -82,6 +83,8 @@ class EarlyStopping:
             )
         if isinstance(self._schedule.plan(), Finished):
             raise already_finished()
+        if in_s is None:
+            in_s = min(pace.short_decay_s(), self._agreed_s(merger))
         self.requests.ask(math.inf if cancel else in_s)
         return self.requests.count(merger.chain.current_round.members)
 

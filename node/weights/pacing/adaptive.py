@@ -28,6 +28,7 @@ from gossamer.gossip.merge.rules.blob_sizes import MergeShape, Precision
 from gossamer.node.mode import Mode
 from gossamer.node.node import Node
 from gossamer.node.progress.data_sharing import readings_of
+from gossamer.node.progress.deadline import short_decay_s
 from gossamer.node.status import PaceStatus
 from gossamer.node.trainer.handle import TrainerHandle
 from gossamer.node.weights.pacing.delay_warnings import DelayWarnings
@@ -276,6 +277,14 @@ class AdaptivePace:
 
     def usual_interval_s(self) -> float:
         return _usual_s(self.swarm(), self._every_steps)
+
+    def short_decay_s(self) -> float:
+        """The speed is the run's own, and not that which an earlier deadline imposes."""
+        step, _, steps_per_s = SwarmPace.of(self._members(), every_steps=self._every_steps).progress
+        if steps_per_s and self.epoch_limit:
+            steps_per_s = max(steps_per_s, self.epoch_limit.steps_per_s)
+        merge_s = self.usual_interval_s()
+        return short_decay_s(step, steps_per_s, merge_s=merge_s, is_paused=self._node.pause.is_active)
 
     @property
     def problem(self) -> str:

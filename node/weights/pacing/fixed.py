@@ -94,6 +94,9 @@ class FixedPace(FullParticipation):
     def usual_interval_s(self) -> float:
         return 0.0
 
+    def short_decay_s(self) -> float:
+        return 0.0
+
     def status(self) -> None:
         return None
 

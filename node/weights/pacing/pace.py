@@ -65,4 +65,7 @@ class Pace(Participation, Protocol):
     def usual_interval_s(self) -> float:
         """Return the time between merges while no member is catching up, or 0 if it is unknown."""
 
+    def short_decay_s(self) -> float:
+        """Return the deadline of a plain ``gossamer finish``, or 0 if this pace follows none."""
+
     def status(self) -> PaceStatus | None: ...

@@ -128,10 +128,20 @@ def test_now_and_hand_over_are_mutually_exclusive(gossamer: Gossamer, node: Fake
 
 
 def test_finish_says_whether_more_members_must_ask(gossamer, node):
-    assert "ends as soon as" in gossamer("finish").out
+    assert "ends as soon as" in gossamer("finish", "--now").out
     assert "1 more member" in gossamer("finish", "--cancel").out
     assert "ends within 6h" in gossamer("finish", "--in", "6h").out
-    assert gossamer("finish", "--in", "6h", "--cancel").code == ExitCode.USAGE
+
+
+@pytest.mark.parametrize("options", ["--in 6h --cancel", "--in 6h --now", "--now --cancel"])
+def test_finish_refuses_options_that_contradict_each_other(gossamer, node, options):
+    assert gossamer("finish", *options.split()).code == ExitCode.USAGE
+
+
+def test_plain_finish_says_when_the_run_ends_and_how_to_end_it_at_once(gossamer, node):
+    out = gossamer("finish").out
+    assert "ends within 12m" in out
+    assert "gossamer finish --now" in out
 
 
 def test_merge_export_eval_sample_invite_stop(gossamer: Gossamer, node: FakeNode, tmp_path: Path) -> None:

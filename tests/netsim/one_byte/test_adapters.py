@@ -205,6 +205,16 @@ async def test_a_keeper_passes_on_the_probes_and_the_end_of_the_run(tiny, autoju
             late.mode.request_finish(cancel=False)
 
 
+async def test_a_plain_finish_sets_a_short_deadline(tiny, autojump_clock):
+    async with world(tiny, tiny.changed(steps=1000), 1, step_s=10.0) as sim:
+        node = await sim.start(0)
+        await trio.sleep(65)
+        assert node.mode.request_finish(cancel=False, in_s=None).ends_in_s == pytest.approx(60, rel=0.2)
+        await trio.sleep(45)
+        assert 300 < node.mode.learner.position < 1000
+        await all_finish(sim, within_s=60)
+
+
 async def test_a_deadline_needs_half_of_the_members_and_outlasts_a_restart(tiny, autojump_clock):
     async with world(tiny, tiny.changed(steps=1000), 3, step_s=10.0) as sim:
         first, second, third = await sim.start_all()

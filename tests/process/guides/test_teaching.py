@@ -61,7 +61,7 @@ async def teach():
             before, _ = await until(both, merged_together)
         with bo.running():
             await until(both, lambda each: merged_together(each, before.last_merge.height + 8))
-            output("finish", "--home", "ada")
+            output("finish", "--now", "--home", "ada")
             for node in both:
                 await logged(node, "run finished")
                 output("export", "--home", node.name, "--out", f"{node.name}-adapters")

@@ -130,7 +130,7 @@ async def test_a_late_friend_resumes_its_download_and_contributes(spaces, reques
             print(f"both contributed to merge {height(together)}")
             memory = " + ".join(map(format_bytes, resident_bytes(bo)))
             print(f"resident memory {memory}, announced {format_bytes(costs['ram'])}")
-            output("finish", "--home", "ada")
+            output("finish", "--now", "--home", "ada")
             await until(
                 both,
                 lambda each: {now.phase for now in each} == {"finished"} and report_same_merge(each, AGE),

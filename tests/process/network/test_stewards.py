@@ -125,5 +125,5 @@ async def test_founder_stays_a_steward_with_a_new_key(tmp_path: Path) -> None:
     with founder.running():
         [status] = await until([founder], lambda statuses: statuses[0].phase == "training")
         assert status.stewards.peers == [founder.peer, renewed["peer"]]
-        await output_of(founder, "finish")
+        await output_of(founder, "finish", "--now")
         await until([founder], lambda statuses: statuses[0].phase == "finished")

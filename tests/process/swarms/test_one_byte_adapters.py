@@ -68,7 +68,7 @@ async def test_run_join_pause_kill_resume_finish_export_and_continue(tmp_path):
         for at in (at_joiner, at_founder):
             await command("resume", *at)
         await until([joiner], lambda statuses: statuses[0].step > paused["step"])
-        await command("finish", *at_joiner)
+        await command("finish", "--now", *at_joiner)
         both = await until(
             [founder, joiner],
             lambda statuses: all(each.result for each in statuses) and states_agree(statuses),

@@ -1,10 +1,11 @@
-"""``gossamer finish --in`` takes the run through the rest of its schedule by the agreed time."""
+"""``gossamer finish`` takes the run through the rest of its schedule by the agreed time."""
 
 import pytest
 import trio
 
 from gossamer.common.errors import GossamerError
 from gossamer.netsim.world.trainer import trainer_of
+from gossamer.node.progress.deadline import UNTIMED_DECAY_S, short_decay_s
 from tests.netsim.checked_world import EXCHANGING, merging_every, simulate
 from tests.netsim.swarms.node_status import status_of
 
@@ -47,6 +48,57 @@ def test_run_ends_at_the_earliest_time_that_half_agree_to():
         assert -8 < trio.current_time() - 70 < LATE_S
 
     assert simulate(script, machines=3, spec=RUN, step_s=2) == []
+
+
+@pytest.mark.parametrize(
+    ("trained_s", "step_s", "merge_s", "expected_s"),
+    [
+        (3 * 86400, 14, 300, 3600),
+        (7200, 1, 30, 720),
+        (600, 10, 20, 200),
+        (600, 1, 60, 240),
+        (30, 10, 60, 30),
+    ],
+    ids=["days", "hours", "long-steps", "rare-merges", "just-begun"],
+)
+def test_short_decay_fits_the_run(trained_s, step_s, merge_s, expected_s):
+    decay_s = short_decay_s(trained_s / step_s, 1 / step_s, merge_s=merge_s, is_paused=False)
+    assert decay_s == pytest.approx(expected_s)
+
+
+def test_short_decay_without_a_speed_is_skipped_unless_training_is_about_to_go_on():
+    assert short_decay_s(500, 0.0, is_paused=False) == UNTIMED_DECAY_S
+    assert short_decay_s(500, 0.0, is_paused=True) == short_decay_s(0, 0.0, is_paused=False) == 0
+
+
+def test_plain_finish_completes_the_decay_and_is_not_put_off_by_asking_again():
+    async def script(world):
+        nodes = await world.start_all()
+        await trio.sleep(100)
+        decay_s = nodes[0].mode.request_finish(cancel=False, in_s=None).ends_in_s
+        assert decay_s == pytest.approx(48, rel=0.2)
+        await trio.sleep(20)
+        again = nodes[0].mode.request_finish(cancel=False, in_s=None)
+        assert again.ends_in_s == pytest.approx(decay_s - 20, abs=1)
+        for node in nodes:
+            await node.mode.wait_finished()
+            assert trainer_of(node).stage[1] > 0.9 * RUN.train.steps
+        assert -12 < trio.current_time() - 100 - decay_s < LATE_S
+
+    assert simulate(script, machines=2, spec=RUN, step_s=2) == []
+
+
+@pytest.mark.parametrize("spec", [RUN, EXCHANGING], ids=["paused", "fixed-schedule"])
+def test_plain_finish_ends_at_once_if_nothing_can_decay(spec):
+    async def script(world):
+        node = await world.start(0)
+        await trio.sleep(40)
+        if spec is RUN:
+            world.pause(0)
+            await trio.sleep(10)
+        assert node.mode.request_finish(cancel=False, in_s=None).ends_in_s == 0
+
+    assert simulate(script, machines=1, spec=spec, step_s=2) == []
 
 
 def test_run_with_a_fixed_schedule_refuses_a_deadline():
