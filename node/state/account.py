@@ -17,7 +17,7 @@ from blake3 import blake3
 
 from gossamer.common.buffers import Data
 from gossamer.gossip.disk import Disk
-from gossamer.gossip.merge.messages import MergeRecord
+from gossamer.gossip.merge.messages import MemberWork, MergeRecord
 from gossamer.gossip.merge.rules.blob_sizes import Precision
 from gossamer.gossip.stored_file import SEALED_CBOR, StoredFile
 
@@ -26,6 +26,16 @@ INPUTS_SUFFIX = ".inputs"
 
 Run = Callable[[Callable[[], Data]], Awaitable[Data]]
 """Executes work that would stall the event loop."""
+
+
+class LeftOut(msgspec.Struct, frozen=True):
+    """The round in which this node's branch has left out an offer."""
+
+    height: int
+    before: list[MemberWork]
+    """The work of the round's parent."""
+    after: list[MemberWork]
+    """The work of the next record that this node has adopted."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -37,6 +47,8 @@ class SavedSlot:
     precision: Precision
     inputs: Mapping[int, Data]
     """The encoded pseudo-gradient of each partition that it has."""
+    left_out: LeftOut | None = None
+    """Set if its round is over, and only another branch can have merged it. It then has no ``parent``."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -57,6 +69,7 @@ class _SlotHeader(msgspec.Struct, frozen=True):
     tokens: list[tuple[int, int]]
     precision: int
     partitions: list[int]
+    left_out: LeftOut | None = None
 
 
 class _Header(msgspec.Struct, frozen=True):
@@ -106,7 +119,7 @@ async def read_account(disk: Disk, serial: int) -> Account | None:
         for slot in header.slots:
             tokens = [range(*bounds) for bounds in slot.tokens]
             own = {partition: next(remaining) for partition in slot.partitions}
-            slots.append(SavedSlot(slot.parent, tokens, Precision(slot.precision), own))
+            slots.append(SavedSlot(slot.parent, tokens, Precision(slot.precision), own, slot.left_out))
     return Account(header.base, header.record, header.settled, tuple(slots), header.tokens)
 
 
@@ -129,7 +142,7 @@ async def delete_other_accounts(disk: Disk, serials: Collection[int]) -> None:
 
 def _header_of(slot: SavedSlot) -> _SlotHeader:
     tokens = [(each.start, each.stop) for each in slot.tokens]
-    return _SlotHeader(slot.parent, tokens, int(slot.precision), list(slot.inputs))
+    return _SlotHeader(slot.parent, tokens, int(slot.precision), list(slot.inputs), slot.left_out)
 
 
 def _name(serial: int) -> str:

@@ -68,6 +68,8 @@ class MovePlanner:
     is_last_adopted: bool
     """True if no process has adopted a merge after the base, and any offer to the next round has a slot."""
     find: FindRecord
+    tokens_elsewhere: int | None = None
+    """This node's count on another branch, which has merged an offer from before the base (see ``strays``)."""
 
     def plan(self, record: MergeRecord, *, keeps_progress: bool = True) -> list[ShardMove]:
         """Return the move of each shard to ``record``."""
@@ -138,9 +140,8 @@ class MovePlanner:
         if committed is None or base is None or record.parent == self.base.digest:
             return None
         parent = committed.record
-        is_on_other_branch = record.combines and _tokens_of(record, self.local) != _tokens_of(
-            parent, self.local
-        )
+        explained = _tokens_of(parent, self.local), self.tokens_elsewhere
+        is_on_other_branch = record.combines and _tokens_of(record, self.local) not in explained
         return None if is_on_other_branch or lead(base.work or (), parent.work or ()) else parent
 
     def _infer_own_merges(self, last: MergeRecord) -> list[OwnMerge]:
@@ -148,6 +149,10 @@ class MovePlanner:
         before = self.base.record
         assert before is not None, "only the next merge continues a base without a record"
         weight = merged_tokens(before, last, self.local)
+        if weight > 0 and _tokens_of(last, self.local) == self.tokens_elsewhere:
+            branch = last.combines.branch.work if last.combines else ()
+            own_side = () if lead(before.work or (), branch) else branch
+            weight = work_of(own_side, self.local).tokens - _tokens_of(before, self.local)
         if weight <= 0:  # The count falls if strangers have refused the branch.
             return []
         shard = OwnMerge(self.base.digest, self.shape.shard_at(before.height + 1), weight)

@@ -6,17 +6,18 @@ The weights and their account change in one call on the training worker, so a ch
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
 
 import trio
 from torch import Tensor
 
+from gossamer.common.buffers import Data
 from gossamer.gossip.merge.messages import MergeRecord
 from gossamer.gossip.merge.rules.record import record_hash as hash_of
 from gossamer.gossip.merge.rules.record import restored_height
-from gossamer.node.state.account import Account, SavedSlot
+from gossamer.node.state.account import Account, LeftOut, SavedSlot
 from gossamer.node.status import DiscardReason
 from gossamer.node.trainer.buffer_state import Change
 from gossamer.node.trainer.handle import TrainerHandle
@@ -25,9 +26,10 @@ from gossamer.node.weights.merging.backstop import Backstop
 from gossamer.node.weights.merging.global_state import GlobalState
 from gossamer.node.weights.merging.progress import UnmergedProgress
 from gossamer.node.weights.merging.retention import ResultRetention
+from gossamer.node.weights.merging.strays import Stray, plan_with_strays, remaining
 from gossamer.node.weights.merging.values import MergeValues, PendingContribution
 from gossamer.p2p.transport import PeerId
-from gossamer.training.codecs.streaming import block_slices
+from gossamer.training.codecs.streaming import EncodedValues, block_slices
 from gossamer.training.inner.learner import WeightsUnavailable
 from gossamer.training.outer.rebasing import RebaseOrigin
 
@@ -63,6 +65,7 @@ class LiveWeights:
         self._find = find
         self._backstop = backstop
         self._base = global_state.merge
+        self._strays: Sequence[Stray] = ()
         self.progress = progress
         self.cancel_mixes = cancel_mixes
         self.lock = trio.Lock()
@@ -100,7 +103,7 @@ class LiveWeights:
         assert record is not None
         is_last_adopted = before.digest == self._global.head and not self.progress.needs_slots
         planner = MovePlanner(self._local, self._values.shape, before, slots, is_last_adopted, self._find)
-        shards = planner.plan(record, keeps_progress=not self.is_refused)
+        shards = plan_with_strays(planner, record, self._strays, keeps_progress=not self.is_refused)
         is_lost = self._holds_weights_itself and not self._trainer.has_weights
         # Replacing only a part needs the live weights, which a program may not show for a long time.
         if is_lost or (self._trainer.spec.is_custom and any(each.is_replaced for each in shards)):
@@ -147,12 +150,31 @@ class LiveWeights:
     def rebase(self, move: Move, change: Change | None) -> None:
         """Change the weights and their account together. Call this on the training worker."""
         with self._trainer.exclusively():
+            strays = self._strays_after(move)
             if change is not None:
                 self._trainer.apply(change)
                 self.cancel_mixes()
+            self._strays = strays
             self.progress.moved(move.after.digest, move.shards, move.reason)
             self._base = move.after
             self._fill_slots()
+
+    def _strays_after(self, move: Move) -> Sequence[Stray]:
+        """Return the earlier strays and the offer to the round that ``move`` ends, as far as they stay unmerged."""
+        before, work = move.before, list(move.after.record.work or ()) if move.after.record else []
+        offers = [slot.contribution for slot in self.progress.slots if slot.parent == before.digest]
+        strays = list(self._strays)
+        if offers and work and (before.record or before.digest == self._global.genesis):
+            offer = offers[-1]  # Any other offer to that round contains the oldest.
+            sent = dict(offer.sent)
+            if not sent and not any(each.merged or each.is_replaced for each in move.shards):
+                sent = self._read(self._values.encoded_so_far(before.state, offer))
+            height, earlier = (before.record.height, before.record.work) if before.record else (0, None)
+            left_out = LeftOut(height + 1, list(earlier or ()), work)
+            strays.append(
+                Stray(left_out, PendingContribution(None, offer.tokens, False, offer.precision, sent))
+            )
+        return remaining(strays, work, move.shards, self._values.shape.shards)
 
     def can_prepare(self, record: MergeRecord) -> bool:
         """Return whether ``record`` is an ordinary merge that includes this node and others."""
@@ -197,6 +219,9 @@ class LiveWeights:
             for parent, each in progress.slots
             if (inputs := self._values.encoded_so_far(base.state, each))
         ]
+        for stray in self._strays:
+            inputs = self._values.encoded_so_far(None, stray.offer)
+            slots.append(SavedSlot(None, stray.offer.tokens, stray.offer.precision, inputs, stray.left_out))
         record = base.record if base.digest == progress.based_on else None
         settled = [shard.settled for shard in progress.shards]
         return Account(progress.based_on, record, settled, slots, self._trainer.tokens)
@@ -254,13 +279,18 @@ class LiveWeights:
                 self.rebase(move, self._change(move))
 
     def _open(self, account: Account, base: Base) -> None:
-        slots = [Slot(each.parent, self._decode(each)) for each in account.slots]
+        slots = [Slot(each.parent, self._decode(each)) for each in account.slots if not each.left_out]
+        self._strays = [Stray(each.left_out, self._decode(each)) for each in account.slots if each.left_out]
         self.progress.started(account.base, account.tokens, slots)
         self._base = base
 
     def _decode(self, saved: SavedSlot) -> PendingContribution:
-        sent = {at: self._values.read_update(at, data) for at, data in saved.inputs.items()}
-        return PendingContribution(None, tuple(saved.tokens), False, saved.precision, sent)
+        return PendingContribution(
+            None, tuple(saved.tokens), False, saved.precision, self._read(saved.inputs)
+        )
+
+    def _read(self, inputs: Mapping[int, Data]) -> dict[int, EncodedValues]:
+        return {at: self._values.read_update(at, data) for at, data in inputs.items()}
 
     def _base_of(self, account: Account) -> Base:
         if account.base == self._global.head:

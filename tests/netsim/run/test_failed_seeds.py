@@ -43,10 +43,8 @@ def test_an_owners_rounding_errors_do_not_hold_back_its_later_steps():
 
 @pytest.mark.sweep
 @pytest.mark.parametrize("seed", [140011, 159049])
-def test_an_offer_that_only_another_branch_has_merged_is_at_worst_repeated(seed):
-    """The member has kept those steps as unmerged, and no longer has the slot when the branches are combined."""
-    others = [each for each in failures_of(seed) if not each.what.startswith("has lost 0 steps and repeated")]
-    assert others == []
+def test_an_offer_that_only_another_branch_has_merged_counts_once(seed):
+    assert failures_of(seed) == []
 
 
 def test_a_member_whose_only_merge_is_damaged_offers_its_weights_to_the_first_round():
