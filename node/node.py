@@ -27,7 +27,7 @@ from gossamer.gossip.blobs.store import BlobStore
 from gossamer.gossip.disk import Disk
 from gossamer.gossip.membership.members import HEARTBEAT_S_MIN, heartbeat_interval_s
 from gossamer.gossip.membership.messages import Heartbeat
-from gossamer.gossip.membership.states import PAUSED, is_paused
+from gossamer.gossip.membership.states import PAUSED, SEATLESS, is_paused
 from gossamer.gossip.notifier import ChangeNotifier
 from gossamer.gossip.reputation import PeerReputation
 from gossamer.node.estimates.time_remaining import Forecast, SwarmSpeeds
@@ -117,6 +117,7 @@ class Node(Generic[M]):
         self.is_handing_over = False
         """True if another process continues from this node's checkpoint at once."""
         self.is_held = False
+        self.lacks_seat = False
         self.changed = ChangeNotifier()
         """Notified whenever training may be able to continue, or the run may have finished."""
         self.pause = Pause(runtime, options, self.changed)
@@ -162,6 +163,11 @@ class Node(Generic[M]):
     @property
     def privacy(self) -> PrivacySpent | None:
         return self._learner.privacy if isinstance(self._learner, TrainerHandle) else None
+
+    @property
+    def is_resting(self) -> bool:
+        """True while the others count this node as paused."""
+        return self.pause.is_active or self.lacks_seat
 
     def reconfigure(self, options: NodeOptions) -> None:
         """Replace the options while the node runs. Only those in ``LIVE_SETTINGS`` may differ."""
@@ -276,7 +282,7 @@ class Node(Generic[M]):
             head_participants=0,
             probes_or_departure=0,
             vector=b"",
-            state=PAUSED if self.pause.is_active else b"",
+            state=PAUSED if self.pause.is_active else SEATLESS if self.lacks_seat else b"",
             epsilon=self.privacy.epsilon if self.privacy else UNSET,
         )
         return self.mode.heartbeat(common)

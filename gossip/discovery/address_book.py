@@ -324,6 +324,9 @@ class AddressBook:
         """Return whether the known ``peer`` has ever completed a handshake for this run."""
         return self._entries[peer].successes > 0
 
+    def has_met_any(self) -> bool:
+        return any(map(self.has_met, self._entries))
+
     def _dial_order(self, peer: PeerId) -> tuple[bool, bool, int]:
         entry = self._entries[peer]
         return not entry.permanent, peer not in self._initial_reconnect_peers, entry.failures

@@ -10,10 +10,12 @@ there, so nodes ignore the states that they do not know.
 """
 BEHIND = b"behind"
 """The ``state`` of a member that takes no part in merges until it has downloaded the swarm's weights."""
+SEATLESS = b"seatless"
+"""The ``state`` of a member that waits for a seat. Until then it counts as paused."""
 KEEPING = b"keeping"
 """The ``state`` of a keeper in one-byte mode, where the ``vector`` is in use."""
 
 
 def is_paused(beat: Heartbeat) -> bool:
     """In the other states, the ``vector`` of a standby member shows it."""
-    return beat.state in (PAUSED, KEEPING) or (beat.state in (STALE, STUCK) and bool(beat.vector))
+    return beat.state in (PAUSED, SEATLESS, KEEPING) or (beat.state in (STALE, STUCK) and bool(beat.vector))

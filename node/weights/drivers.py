@@ -12,7 +12,7 @@ from gossamer.common.errors import GossamerError
 from gossamer.common.formatting import duration
 from gossamer.gossip.membership.members import Member
 from gossamer.gossip.membership.messages import Heartbeat
-from gossamer.gossip.membership.states import is_paused
+from gossamer.gossip.membership.states import SEATLESS, is_paused
 from gossamer.gossip.merge.rules.record import rate_factor
 from gossamer.node.node import STOP_TIMEOUT_S
 from gossamer.node.peers.heartbeat_fields import Signals
@@ -94,7 +94,7 @@ class BuiltinDriver:
                     await self._wait_for_weights()
                 case Train() | AwaitFinalMerge() if self._mode.awaits_repair:
                     await self._wait_for_weights()
-                case Train() | AwaitFinalMerge() if not is_over and self._mode.volunteering.must_wait:
+                case Train() | AwaitFinalMerge() if not is_over and self._must_wait():
                     await self._wait_for_company()
                 case Train(steps_max=steps_max) if not is_over:
                     self._node.phase = Phase.TRAINING
@@ -150,11 +150,15 @@ class BuiltinDriver:
         if node.phase == Phase.FINISHED:
             node.changed.notify()
 
+    def _must_wait(self) -> bool:
+        return self._node.lacks_seat or self._mode.volunteering.must_wait
+
     async def _wait_for_company(self) -> None:
         self._node.phase = Phase.WAITING
         await self._trainer.pause()
         self._node.forget_speed()
-        await trio.sleep(COMPANY_POLL_S if self._mode.volunteering.problem else CATCH_UP_POLL_S)
+        is_long = self._node.lacks_seat or self._mode.volunteering.problem
+        await trio.sleep(COMPANY_POLL_S if is_long else CATCH_UP_POLL_S)
         self._node.stepped_s = trio.current_time()
         self._mode.volunteering.update()
 
@@ -215,7 +219,7 @@ class BuiltinDriver:
     def _phase_of(self, beat: Heartbeat) -> str | None:
         if self._node.phase == Phase.FINISHED and beat.head == self._mode.merger.head:
             return "finished"
-        return "paused" if is_paused(beat) else None
+        return "waiting" if beat.state == SEATLESS else "paused" if is_paused(beat) else None
 
     def learning_problem(self) -> str:
         if (privacy := self._trainer.privacy) and privacy.is_exhausted and not privacy.steps:

@@ -79,6 +79,7 @@ from gossamer.node.weights.pacing.open_ended import OpenEndedPace
 from gossamer.node.weights.pacing.pace import Pace
 from gossamer.node.weights.pacing.pauses import is_behind
 from gossamer.node.weights.pacing.schedule import Exchange, Finished, NodeSchedule, Train
+from gossamer.node.weights.seats import Seats
 from gossamer.node.weights.standby import StandbyMembers
 from gossamer.node.weights.volunteering import Volunteering
 from gossamer.p2p.transport import PeerId
@@ -230,6 +231,7 @@ class WeightsMode:
         rivals = Rivals(self._contact.swarm, chain, values.shape)
         self._memory = memory = NodeStateStore(node.runtime.disk, state, self._contact.registers)
         self.volunteering = Volunteering(node, chain, rivals, self.schedule)
+        self.seats = Seats(node, chain)
         self.standby = StandbyMembers(node, chain, rivals, self.schedule, host.progress, self.volunteering)
         self.branches = NodeBranchHost(
             node,
@@ -452,6 +454,7 @@ class WeightsMode:
         nursery.start_soon(self.standby.run)
         nursery.start_soon(self.slow_link.run)
         nursery.start_soon(self.volunteering.run)
+        nursery.start_soon(self.seats.run)
         nursery.start_soon(self.early_stopping.run, self.merger)
 
     async def supervise(self, launcher: Launcher) -> None:
@@ -513,6 +516,7 @@ class WeightsMode:
         self.merger.close()
         await self.driver.persist()
         await self.branches.persist()
+        await self.volunteering.persist()
 
     async def _merge_settled(self) -> None:
         """Announce an adopted merge and checkpoint it.
@@ -667,7 +671,7 @@ class WeightsMode:
         if (self.merger.watchdog.is_stuck or hangs_unnoticed) and self.standby.awake_s > OVERDUE_S:
             return STUCK
         # The others would not recognize a pause in this state.
-        return BEHIND if self.merger.lacks_weights and not self.node.pause.is_active else b""
+        return BEHIND if self.merger.lacks_weights and not self.node.is_resting else b""
 
     def heartbeat(self, common: Heartbeat) -> Heartbeat:
         departure, votes_to_stop = self.merger.departures.announced, self.early_stopping.votes_to_stop

@@ -143,8 +143,10 @@ class StandbyMembers:
         return frozenset(filter(self._fresh_heartbeat, self._standby)) - self._rivals.members()
 
     def stale(self) -> frozenset[PeerId]:
+        """A steward's head always counts, because its say protects the other stale members from a forged branch."""
         members = self._contact.members.members(trio.current_time())
-        return frozenset(each.peer for each in members if each.heartbeat.state == STALE)
+        stale = frozenset(each.peer for each in members if each.heartbeat.state == STALE)
+        return stale.difference(self._contact.stewardship.known.stewards)
 
     def may_decide(self) -> bool:
         has_contributors = self._node.options.trains or not all(map(is_keeper, self._fresh_heartbeats()))

@@ -80,6 +80,7 @@ def list_problems(mode: WeightsMode, learning_problem: str, left_out_advice: str
     if mode.node.contact.reputation.pause_reason:
         return mode.node.contact.problems()
     return [
+        "" if mode.has_final_merge() else mode.seats.problem,
         mode.volunteering.problem,
         _absent_share_problem(mode),
         *mode.node.contact.problems(needs_members=mode.node.phase != Phase.FINISHED),

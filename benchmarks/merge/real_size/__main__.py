@@ -52,6 +52,7 @@ DEFAULT_CASES = (
     "launch-members16-public-watch60",
     "launch-members32-public",
     "launch-members32-public-slowdown6",
+    "orphaned-members4-public",
     *CRASHES,
 )
 

@@ -47,6 +47,8 @@ TEACHING_SCRIPTS = ("launch", "orphaned")
 TEACHING_MILLIONS, TEACHING_STEP_S = 416, 13.6
 TEACHING_DOWNLOAD_BYTES = 20_400_000_000
 """The base model and the text, which count against the traffic budget."""
+ORPHANED = {"hours": 2, "age": 2, "partitions": 16}
+"""That script has to finish its run, which is therefore short and cheap to simulate."""
 
 WORDS = {
     "membersN": "N members instead of 4, including those that join",
@@ -101,6 +103,8 @@ class Case:
         """Parse ``SCRIPT-WORD-...``. Raises ValueError."""
         script, *words = name.split("-")
         fields: dict[str, Any] = {"size": TEACHING_MILLIONS} if script in TEACHING_SCRIPTS else {}
+        if script == "orphaned":
+            fields |= ORPHANED
         for word in words:
             if re.sub(r"[1-9]\d*$", "N", word) not in WORDS or not word.islower():
                 raise ValueError(f"unknown word {word!r}; the words are {', '.join(WORDS)}")

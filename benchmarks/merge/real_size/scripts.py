@@ -13,6 +13,7 @@ from benchmarks.merge.real_size.cases import MILLIONS, STATE_BYTES_PER_VALUE, UP
 from benchmarks.merge.real_size.costs import costs
 from benchmarks.merge.real_size.crash import crash
 from benchmarks.merge.real_size.launch import launch
+from benchmarks.merge.real_size.orphaned import orphaned
 from benchmarks.merge.real_size.spike import spike
 from benchmarks.merge.real_size.swarm import SETUP_TIMEOUT_S, Swarm, node_of, until
 from benchmarks.merge.real_size.traffic import budget, limit
@@ -276,6 +277,7 @@ SCRIPTS = {
         budget,
         spike,
         launch,
+        orphaned,
     )
 }
 

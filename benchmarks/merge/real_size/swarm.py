@@ -243,9 +243,10 @@ class Swarm:
         head = node_of(self.founder).mode.merger.head_record
         while True:
             await trio.sleep(SAMPLE_S)
-            founder = node_of(self.founder)
             for checker in self.checkers:
                 checker.sample(trio.current_time())
+            if (founder := self.founder.weights_node) is None:
+                continue
             if (newest := founder.mode.merger.head_record) is not None and newest != head:
                 head = newest
                 self._note_merge(newest.record)

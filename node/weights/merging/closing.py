@@ -72,7 +72,7 @@ class ClosingMerges:
             return False
         if (merger := self._leaving) is None:
             has_left = self._node.is_stopping and self._host.shape.closing
-            if self._node.pause.is_active:
+            if self._node.is_resting:
                 return not has_left and self._takes_part_while_paused(point)
             return not has_left and await self._pace.takes_part(point)
         with trio.move_on_after(ADOPTED_WAIT_S):  # The last merge may have been the closing one.
@@ -189,6 +189,14 @@ class ClosingMerges:
 
     def _payload(self, precision: Precision) -> float:
         members = len(self._node.contact.swarm.alive())
+        if (
+            self._node.is_stopping
+            and self._host.shape.rules.earns_vote
+            and self._node.contact.book.has_met_any()
+        ):
+            members = max(
+                members, 2
+            )  # The volunteers that return have to download this merge before they go on.
         payload = MergeTraffic.of(self._host.shape, members=members, precision=precision).payload
         # A merge on request covers all shards.
         return payload * self._host.shape.rotation if precision is Precision.USUAL else payload

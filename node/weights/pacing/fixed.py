@@ -74,7 +74,7 @@ class FixedPace(FullParticipation):
             if not is_paused(beat)
         }
         rest = [progress for peer, progress in others.items() if peer != without]
-        return (rest or [*others.values()] or [own]) if self._node.pause.is_active else [own, *rest]
+        return (rest or [*others.values()] or [own]) if self._node.is_resting else [own, *rest]
 
     def slowest_step_s(self) -> float:
         """Return the step time of the slowest training member, or 0 if none is known."""

@@ -16,7 +16,7 @@ def paused_members(node: Node[Mode]) -> frozenset[PeerId]:
     """Return the live members that are paused, which may include this node."""
     members = node.contact.members.members(trio.current_time())
     paused = {member.peer for member in members if member.state == "alive" and is_paused(member.heartbeat)}
-    return frozenset(paused | {node.contact.local} if node.pause.is_active else paused)
+    return frozenset(paused | {node.contact.local} if node.is_resting else paused)
 
 
 def is_behind(node: Node[Mode], peer: PeerId) -> bool:
@@ -40,7 +40,7 @@ def are_all_voters_idle(node: Node[Mode]) -> bool:
     """
     members = node.contact.members
     is_voter = members.is_established(node.contact.local)
-    if is_voter and not node.pause.is_active:
+    if is_voter and not node.is_resting:
         return False
     others = members.latest_heartbeats(trio.current_time())
     is_any_training = any(_can_merge(beat) and not is_paused(beat) for _, beat, _ in others)

@@ -1,17 +1,20 @@
 """A volunteer in a public run waits instead of training on a branch that would be dropped."""
 
+import pytest
 import trio
 
 from gossamer.gossip.membership.states import STUCK
 from gossamer.netsim.checkers.base import Hook
 from gossamer.netsim.learners.quadratic import QuadraticProblem
-from gossamer.netsim.world.queries import have_one_head, head_of, wait_for_height
-from gossamer.node.weights.volunteering import ALONE_S, AWAY_S
+from gossamer.netsim.world.queries import have_one_head, head_of, height_of, wait_for_height
+from gossamer.netsim.world.world import stub_signer
+from gossamer.node.weights.volunteering import ALONE_S, AWAY_S, SEARCH_PERIODS
 from gossamer.training.spec.defaults import for_strangers
 from tests.netsim.checked_world import merging_every, simulate, with_merge
 from tests.sim.departures import contributors, height, until
 
 PUBLIC = for_strangers(merging_every(12, step_s=3))
+SEARCH_S = SEARCH_PERIODS * PUBLIC.merge.period_s
 
 
 async def found(world):
@@ -39,7 +42,7 @@ def test_last_volunteer_waits_for_the_next_and_both_carry_the_run_through_the_ni
     assert simulate(script, machines=3, spec=PUBLIC, step_s=3) == []
 
 
-def test_stale_volunteer_leads_no_newcomer_away():
+def test_stale_volunteer_and_a_newcomer_first_wait_for_members_with_later_merges():
     async def script(world):
         founder, early = await found(world)
         await world.leave(1)
@@ -49,12 +52,110 @@ def test_stale_volunteer_leads_no_newcomer_away():
         stale, newcomer = await world.start(1), await world.start(2, bootstrap=1)
         await trio.sleep(70)
         assert (stale.step, newcomer.step) == (early.step, 0)
-        assert "latest merge" in newcomer.current_problem()
+        assert "later merges" in newcomer.current_problem()
         await world.start(0)
         await until(lambda: newcomer.step > 3 and stale.step > early.step, 60)
         assert all(node.mode.merge_chain().holds(head_of(founder)) for node in (stale, newcomer))
 
     assert simulate(script, machines=3, spec=PUBLIC, step_s=3) == []
+
+
+def has_forked(node):
+    return any(each.record.combines for each in node.mode.merge_chain().records())
+
+
+async def lose_founder(world):
+    await found(world)
+    await world.start(2, bootstrap=0)
+    await world.start(3, bootstrap=0)
+    await until(lambda: len(contributors(world, 0)) == 4, 90)
+    await world.leave(0)
+    await until(lambda: len(contributors(world, 1)) == 3, 90)
+
+
+@pytest.mark.parametrize("order", [(1, 2), (2, 1)])
+def test_two_stale_volunteers_go_on_from_the_later_of_their_merges(order):
+    async def script(world):
+        await lose_founder(world)
+        await world.leave(1)
+        await trio.sleep(40)
+        last = world.machines[2].node
+        await world.leave(3)
+        await world.leave(2)
+        await trio.sleep(AWAY_S)
+        first = await world.start(order[0])
+        await trio.sleep(2 * SEARCH_S)
+        assert "waits for another member" in first.current_problem()
+        nodes, before = [first, await world.start(order[1])], height_of(last)
+        await until(lambda: height_of(first) > before and len(contributors(world, 1)) == 2, SEARCH_S + 60)
+        assert all(node.mode.merge_chain().holds(head_of(last)) and not has_forked(node) for node in nodes)
+
+    assert simulate(script, machines=4, spec=PUBLIC, step_s=3) == []
+
+
+def test_stale_members_do_not_wait_if_nobody_is_missing():
+    async def script(world):
+        await found(world)
+        world.kill(0)
+        world.kill(1)
+        await trio.sleep(AWAY_S)
+        nodes = await world.start_all()
+        await until(lambda: all(node.phase == "training" for node in nodes), SEARCH_S / 3)
+
+    assert simulate(script, machines=2, spec=PUBLIC, step_s=3) == []
+
+
+@pytest.mark.parametrize("away_s", [120, AWAY_S + 60])
+def test_founder_that_wakes_up_catches_up_before_it_merges(away_s):
+    async def script(world):
+        founder, volunteer = await found(world)
+        await world.start(2, bootstrap=0)
+        await until(lambda: height(world, 2) and len(contributors(world, 2)) == 3, 90)
+        await trio.sleep(2)
+        with world.asleep(0):
+            await trio.sleep(away_s)
+        before, cut = height_of(founder), world.network.split(lambda peer: peer == founder.contact.local)
+        await trio.sleep(SEARCH_S / 2)  # Its network takes a while to come up.
+        assert height_of(founder) == before < height_of(volunteer)
+        world.network.heal([cut])
+        await until(lambda: len(contributors(world, 1)) == 3, 90)
+        assert not has_forked(volunteer)
+
+    assert simulate(script, machines=3, spec=PUBLIC, step_s=3) == []
+
+
+def test_founder_that_finds_nobody_trains_alone_after_a_while():
+    async def script(world):
+        await found(world)
+        await world.leave(1)
+        await world.leave(0)
+        await trio.sleep(AWAY_S)
+        founder = await world.start(0)
+        await trio.sleep(SEARCH_S - 10)
+        assert founder.phase == "waiting"
+        assert "later merges" in founder.current_problem()
+        before = height_of(founder)
+        await until(lambda: height_of(founder) > before + 1, 90)
+
+    assert simulate(script, machines=2, spec=PUBLIC, step_s=3) == []
+
+
+def test_head_of_a_stale_steward_counts_against_other_branches():
+    async def script(world):
+        founder, *_ = await world.start_all()
+        await until(lambda: height(world, 2) == 2, 60)
+        world.fault_free_since_s = None
+        for number in range(3):
+            world.kill(number)
+        await trio.sleep(AWAY_S)
+        founder, volunteer = await world.start(0), await world.start(1)
+        await trio.sleep(SEARCH_S / 2)
+        assert founder.mode.volunteering.is_stale
+        assert founder.mode.standby.stale() == {volunteer.contact.local}
+        assert not volunteer.mode.standby.stale()
+
+    spec = for_strangers(PUBLIC, [stub_signer(1, 0).peer])
+    assert simulate(script, machines=3, spec=spec, step_s=3) == []
 
 
 def test_volunteer_trains_alone_if_its_user_insists():
