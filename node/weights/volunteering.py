@@ -167,13 +167,11 @@ class Volunteering:
 
     def _has_caught_up(self, others: list[Member]) -> bool:
         """Return whether this stale node has the latest merge that it can expect to find."""
-        on_chain = [each for each in others if self._chain.holds(each.heartbeat.head)]
         rivals = self._rivals.members()  # They may be waiting for this node to combine the branches.
-        if any(
-            each.heartbeat.state != STALE and (each in on_chain or each.peer in rivals) for each in others
-        ):
+        compared = [each for each in others if self._chain.holds(each.heartbeat.head) or each.peer in rivals]
+        if any(each.heartbeat.state != STALE for each in compared):
             return True
-        if others and on_chain == others and self._is_complete(others):
+        if others and compared == others and self._is_complete(others):
             return True
         knows_run = self._current_s is not None or self._chain.head_record is not None
         may_go_on = self._is_founder or (bool(others) and knows_run)

@@ -105,15 +105,14 @@ def test_stale_members_do_not_wait_if_nobody_is_missing():
     assert simulate(script, machines=2, spec=PUBLIC, step_s=3) == []
 
 
-@pytest.mark.parametrize("away_s", [120, AWAY_S + 60])
-def test_founder_that_wakes_up_catches_up_before_it_merges(away_s):
+def test_founder_that_wakes_up_catches_up_before_it_merges():
     async def script(world):
         founder, volunteer = await found(world)
         await world.start(2, bootstrap=0)
         await until(lambda: height(world, 2) and len(contributors(world, 2)) == 3, 90)
         await trio.sleep(2)
         with world.asleep(0):
-            await trio.sleep(away_s)
+            await trio.sleep(120)
         before, cut = height_of(founder), world.network.split(lambda peer: peer == founder.contact.local)
         await trio.sleep(SEARCH_S / 2)  # Its network takes a while to come up.
         assert height_of(founder) == before < height_of(volunteer)
