@@ -88,8 +88,9 @@ def read_private_records(
     assert isinstance(spec.model, HuggingFaceSpec)
     assert isinstance(spec.data, JsonlDataSpec)
     location, context, report = with_run_rules(location, spec), spec.model.context, ReadReport()
-    files = _RecordFiles(location, report)
-    held_out_share, public = _sizes(spec, files.count(), has_validation=files.has_validation)
+    # A reader reports the files that it leaves out only once, so another one counts.
+    files, count = _RecordFiles(location, report), _RecordFiles(location, ReadReport()).count()
+    held_out_share, public = _sizes(spec, count, has_validation=files.has_validation)
     parts = files.parts(held_out_share, part or (1, 1))
     # The founder chooses the chat template, and would see a member fail if it refused a certain record.
     tokenizer = _Tokenizer(TolerantEncoder(encoder, report, RECORDS_MAX, context))

@@ -76,7 +76,7 @@ def test_unexpected_encoding_or_format_is_reported(tmp_path: Path) -> None:
     (tmp_path / "a.jsonl").write_text(json.dumps({"text": "a"}) + "\n")
     (tmp_path / "old.txt").write_text("Früh am Fluß.\n" * 20, "cp1252")
     description = inspect_data(tmp_path).description
-    assert "Windows-1252: old.txt" in description
+    assert "-t UTF-8 (old.txt: line 1 is not UTF-8" in description
     assert "read as records: a.jsonl" in description
 
 

@@ -79,7 +79,7 @@ def test_modified_line_is_reported_and_skipped(change, why: str) -> None:  # typ
     assert why in unusable.why
 
 
-@pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16", "utf-16-be"])
+@pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16"])
 @pytest.mark.parametrize("line_end", ["\n", "\r\n", "\r"])
 def test_list_is_read_in_any_encoding_and_line_ending(encoding: str, line_end: str) -> None:
     adverts = [

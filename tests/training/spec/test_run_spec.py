@@ -194,7 +194,7 @@ def test_missing_name_and_unreadable_files_raise_spec_error(tmp_path: Path) -> N
         load_run_spec(tmp_path / "long.toml")
 
 
-@pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16", "utf-16-le"])
+@pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16"])
 @pytest.mark.parametrize("line_end", ["\n", "\r\n", "\r"])
 def test_run_id_ignores_encoding_and_line_endings(tmp_path: Path, encoding: str, line_end: str) -> None:
     example = next(file for file in EXAMPLES if file.name == "demo.toml")

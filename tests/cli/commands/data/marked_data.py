@@ -131,7 +131,7 @@ LAYOUTS = {
     "xz": (".jsonl.xz", lambda data: lzma.compress(_json_lines(data.texts()))),
     "bzip2": (".jsonl.bz2", lambda data: bz2.compress(_json_lines(data.texts()))),
     "zstd": (".jsonl.zst", lambda data: pyarrow.compress(_json_lines(data.texts()), "zstd", asbytes=True)),
-    "csv": (".csv", lambda data: data.table(";").encode("cp1252")),
+    "csv": (".csv", lambda data: data.table(";").encode("utf-8-sig")),
     "tsv": (".tsv", lambda data: data.table("\t").encode("utf-16")),
     "parquet": (".parquet", lambda data: _columnar(pyarrow.parquet.write_table, data.arrow_table())),
     "arrow": (".arrow", lambda data: _columnar(_write_arrow, data.arrow_table())),
