@@ -222,9 +222,10 @@ def test_a_model_with_room_for_one_merge_keeps_the_good_one():
         node = await world.start(0)
         await merge_until(node, 9)
         destabilize([node], safe_rate_factor=0.0)
-        await merge_until(node, 25)
+        await merge_until(node, 24)
         assert kept(node) == [8, 24]
-        assert "gossamer merge rollback 8" in spike_warnings(node)[0]
+        await merge_until(node, 25)
+        assert rollbacks(node) == [8]
 
     scale = Scale(1_700_000_000, problem.dimension)
     run(script, 1, checked_world.SPEC, problem=problem, scale=scale, step_s=10)

@@ -62,7 +62,9 @@ class Marking(Quadratic):
         spec = friends.spec
         super().__init__(spec, QuadraticProblem(), run=run_id(spec), peer=machine.peer, part=None)
         reader = SharedReader(
-            Data(machine.peer.encode() if friends.loss else b"shared"), run=run_id(spec), peer=machine.peer
+            Data(machine.peer.encode() if friends.own_data else b"shared"),
+            run=run_id(spec),
+            peer=machine.peer,
         )
         self.reader = friends.readers.setdefault(machine.number, reader)
         self.friends, self.number, friends.initial = friends, machine.number, self.read()
@@ -82,10 +84,10 @@ class Marking(Quadratic):
 
 
 class Friends:
-    """With ``loss``, two members have their own data. It maps each one's steps in a model to the held-out loss."""
+    """``loss`` maps two members' steps in a model to the held-out loss. Unless ``same_data``, their data differs."""
 
-    def __init__(self, spec, loss):
-        self.loss = loss
+    def __init__(self, spec, loss, same_data):
+        self.loss, self.own_data = loss, loss and not same_data
         self.spec, self.readers, self.are_apart = spec, {}, False
         self.steps, self.marks = [0] * LANES, [MARK] * LANES
 
@@ -136,8 +138,8 @@ class Friends:
         await trio.sleep(20)
 
 
-def run(script, steps_s, spec=SPEC, limits=SHORT_MEMORY, loss=None):
-    friends = Friends(spec, loss)
+def run(script, steps_s, spec=SPEC, limits=SHORT_MEMORY, loss=None, same_data=False):
+    friends = Friends(spec, loss, same_data)
 
     async def main():
         async with (
@@ -285,7 +287,7 @@ def test_a_dropped_branch_is_counted_announced_kept_and_read_again(limits, log_e
         with pytest.raises(GossamerError, match="no branch with the number 2"):
             await branch_weights(ada.runtime.disk, 2, trainer_of(ada).in_background)
 
-    run(script, [2, 2], STRANGERS, limits)
+    run(script, [2, 2], limits=limits, loss=lambda *steps: 1 + min(steps) - max(steps) / 1e3, same_data=True)
 
 
 def test_one_stranger_yields_to_two_however_old_the_fork_is():
@@ -498,11 +500,13 @@ def test_voters_without_merges_of_their_own_catch_volunteers_that_keep_merging(s
     run(script, [2, 2], STRANGERS, DEFAULT_LIMITS, loss=lambda own, other: 1.0)
 
 
-def test_a_lasting_split_is_a_problem_on_both_sides():
+def test_a_lasting_split_is_a_problem_on_both_sides(monkeypatch):
+    monkeypatch.setattr(BranchMeans, "compare", lambda *_, **__: trio.sleep_forever())
+
     async def script(friends):
         await cut_off_the_voters(friends)
         await trio.sleep(170)
         for mode in friends.modes:
-            assert any("two models" in text and "gossamer join" in text for text in mode.problems())
+            assert any("on another branch" in text and "gossamer join" in text for text in mode.problems())
 
-    run(script, [2, 2], STRANGERS, DEFAULT_LIMITS)
+    run(script, [2, 2], STRANGERS, DEFAULT_LIMITS, loss=lambda own, other: 1.0)
