@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections import Counter, defaultdict
+from collections import defaultdict
 from collections.abc import Callable
 
 import numpy as np
@@ -51,7 +51,7 @@ class Marks(BaseChecker):
         self._erased: defaultdict[int, Steps] = defaultdict(registry.taken_by)
         """The steps that each machine already lacked at its last adoption. No later event excuses them."""
         self._excused = {cause: registry.taken_by() for cause in CAUSES}
-        self._dropped = Counter[int]()
+        self._dropped: defaultdict[int, float] = defaultdict(float)
         self._usual_slowness: dict[int, float] = {}
         self._due = registry.taken_by()
         self._summary: dict[str, float] = {}
@@ -126,7 +126,9 @@ class Marks(BaseChecker):
 
         def taken(_: None) -> None:
             erased = self._missing(machine, node) & ~before
-            lost = int((erased & merged & ~self._excused["rejected"] & ~self._excused["interrupted"]).sum())
+            steps = erased & merged & ~self._excused["rejected"] & ~self._excused["interrupted"]
+            # As in the records, a step that has reached one of four shards counts as a quarter.
+            lost = self._registry.count_missing(steps, trainer_of(node).observe())
             self._dropped[number] += lost
             if (erased & merged).any():
                 self._excused["dropped"] |= erased
@@ -137,7 +139,7 @@ class Marks(BaseChecker):
                 and not machine.disk.damaged
             ):
                 self.fail(
-                    f"reports {reported:.0f} dropped steps, but has lost {self._dropped[number]}", number
+                    f"reports {reported:.0f} dropped steps, but has lost {self._dropped[number]:.0f}", number
                 )
 
         return taken

@@ -81,6 +81,13 @@ class MarkRegistry:
         visible: Places = (np.abs(marks) if self._sends_signs else marks) > VISIBLE_SHARE * MARK
         return visible
 
+    def count_missing(self, steps: Steps, weights: Tensor | None) -> float:
+        """Count the ``steps`` that ``weights`` lack. One that is missing in some of its places counts in part."""
+        if weights is None:
+            return float(steps.sum())
+        shares = np.bincount(self.marks, ~self.visible_in(weights)) / np.bincount(self.marks)
+        return float(shares[steps].sum())
+
     def steps_at(self, places: Places) -> Steps:
         steps = np.zeros(len(self.authors), bool)
         steps[self.marks[places]] = True

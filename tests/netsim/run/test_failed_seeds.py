@@ -54,5 +54,5 @@ def test_a_member_whose_only_merge_is_damaged_offers_its_weights_to_the_first_ro
 
 
 @pytest.mark.system
-def test_the_count_of_dropped_steps_is_at_worst_one_short():
-    assert {each.what for each in failures_of(170055)} <= {"reports 13 dropped steps, but has lost 14"}
+def test_dropped_steps_that_one_shard_has_kept_count_in_part():
+    assert failures_of(170055) == []
