@@ -163,6 +163,12 @@ class ReadReport:
         if names := self._notes.get(LINKED_FROM_OUTSIDE):
             yield f"{LINKED_FROM_OUTSIDE}: {names.listed(NAMES_KEPT)}"
 
+    def undecodable_files(self) -> Iterator[str]:
+        """Name what has to be converted, more fully than the summary."""
+        for why in (SkipReason.UNDECODABLE, SkipReason.UNDECODABLE_PART, SkipReason.WIDE_TEXT):
+            if names := self._skipped.get(why):
+                yield f"not read as text: {names.listed(NAMES_KEPT)}"
+
     def summary(self, sizes: str) -> str:
         """Return the one-line summary. ``sizes`` describes the amounts of training and held-out data."""
         documents = f", {pluralize(self.documents, 'document')}" if self.documents != self.files else ""

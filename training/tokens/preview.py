@@ -204,7 +204,7 @@ def _counts(report: ReadReport, notes: list[str], **sizes: int) -> DataCounts:
         held_out_records=report.evaluated,
         skipped=report.skipped_counts,
         ignored=dict(report.ignored),
-        notes=[*remarks, *notes],
+        notes=[*remarks, *report.undecodable_files(), *notes],
         **sizes,
     )
 

@@ -13,11 +13,10 @@ import torch
 import transformers
 import trio
 
-from gossamer.gossip.blobs.manifests import manifest_of
 from gossamer.gossip.blobs.server import BlobServer
 from gossamer.gossip.blobs.store import BlobStore
 from gossamer.gossip.reputation import PeerReputation
-from gossamer.node.base.base import files_ref, pack_model, spec_based_on
+from gossamer.node.base.base import files_ref, spec_based_on
 from gossamer.node.base.inspection import inspect_model
 from gossamer.node.home.disk import LocalDisk
 from gossamer.training.models.definition.attachments import (
@@ -31,11 +30,11 @@ from gossamer.training.models.templates.chat_templates import ChatTemplate
 from gossamer.training.models.tuning.tuned_model import TunedModel
 from gossamer.training.publish.model_card import ModelCard
 from gossamer.training.publish.model_folder import write_model
-from gossamer.training.spec.run_spec import RunSpec, parse_run_spec, run_id
+from gossamer.training.spec.run_spec import RunSpec, parse_run_spec
 from tests.node.base.holders import THEIRS, Holder, two_hosts
 from tests.node.downloads.members import _run_inline
 from tests.training.families import FAMILIES
-from tests.training.tiny_models import CHATML, TUNED, edit_json, save_model, spec_of
+from tests.training.tiny_models import CHATML, TUNED, save_model, spec_of
 
 CARD = "---\ntags:\n- license: no\nlicense: other\nlicense_link: >-\n  https://example.org\nbase_model: x\n---\nHi\n"
 LICENSE_ENTRIES = b"---\nlicense: other\nlicense_link: >-\n  https://example.org\n---\n"
@@ -150,24 +149,6 @@ def test_template_of_the_processor_is_used_unless_runs_exist_without_it(
     FAMILIES[family].save(tmp_path)
     (tmp_path / "chat_template.json").write_text(json.dumps({"chat_template": CHATML}))
     assert Pretrained.read(tmp_path).extra_files.get("chat_template.jinja") == (CHATML if is_used else None)
-
-
-async def test_run_whose_config_lost_a_float_tag_keeps_its_id(tmp_path: Path, autojump_clock: object) -> None:
-    save_model(tmp_path)
-    edit_json(tmp_path / "config.json", limit={})
-    earlier = await spec_based_on(parse_run_spec(TUNED), tmp_path)
-    edit_json(tmp_path / "config.json", limit={"__float__": "Infinity"})
-    assert (
-        await spec_based_on(parse_run_spec(TUNED), tmp_path, has_run={run_id(earlier)}.__contains__)
-        == earlier
-    )
-    current, _ = await manifest_of((await pack_model(tmp_path, Pretrained.read(tmp_path))).to_bytes())
-    assert files_ref(await spec_based_on(parse_run_spec(TUNED), tmp_path)) == current != files_ref(earlier)
-    async with two_hosts() as (ours, _):
-        assert (
-            "Infinity"
-            not in (await Holder(ours, tmp_path).source().pretrained(files_ref(earlier), earlier)).config
-        )
 
 
 @pytest.mark.parametrize(("family", "reason"), [("GLM-4.5", "state besides"), ("Mistral 3", "frozen towers")])

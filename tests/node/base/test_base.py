@@ -107,21 +107,6 @@ async def test_local_weights_can_be_a_single_file(tmp_path: Path, autojump_clock
         assert (await holder.obtain(spec))[0] == pretrained
 
 
-async def test_run_started_by_an_older_release_keeps_its_id(tmp_path: Path, autojump_clock: object) -> None:
-    """Older releases hashed only the config and tokenizer, which gives a different run id."""
-    save_model(tmp_path)
-    spec = await spec_based_on(spec_of(), tmp_path)
-    (tmp_path / "generation_config.json").unlink()
-    (tmp_path / "tokenizer_config.json").unlink()
-    earlier = await spec_based_on(spec_of(), tmp_path)
-    save_model(tmp_path)
-    assert run_id(earlier) != run_id(spec)
-    assert await spec_based_on(spec_of(), tmp_path, has_run=lambda run: run == run_id(earlier)) == earlier
-    async with two_hosts() as (host, _):
-        pretrained, _ = await Holder(host, tmp_path).obtain(earlier)
-    assert not pretrained.extra_files
-
-
 async def test_a_spec_is_based_on_a_file_of_weights(tmp_path: Path) -> None:
     spec = parse_run_spec(GPT_SPEC)
     assert isinstance(spec.model, GptSpec)

@@ -12,6 +12,7 @@ from gossamer.training.data.loading.user_data import UserData
 from gossamer.training.data.prepared.conversion import convert
 from gossamer.training.data.read_report import ReadReport
 from gossamer.training.data.shards import review
+from gossamer.training.tokens.preview import count_bytes
 from tests.training.both_readers import read_both_ways
 from tests.training.data_files import story, write_stories
 from tests.training.sharded_data import Member, shrink_shards
@@ -50,6 +51,15 @@ def test_a_few_files_are_named_and_left_out(tmp_path, size, read):
     text, skipped = read(folder)
     assert (text.count("Geschichte"), "dchen" in text) == (800, False)
     assert all(part in skipped for part in ("iconv", "old.txt: line 2 is not", "old.csv: line 2 is not"))
+
+
+def test_a_preview_names_the_files(tmp_path):
+    folder = write_stories(tmp_path / "data", 20)
+    (folder / "old.txt").write_text("Mädchen\n", "cp1252")
+    assert (
+        "not read as text: old.txt: line 1 is not UTF-8 text"
+        in count_bytes("text", DataLocation(folder)).notes
+    )
 
 
 @pytest.mark.parametrize("read", [learned, shared])

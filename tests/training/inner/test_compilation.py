@@ -19,6 +19,7 @@ from gossamer.training.inner.trainer import Trainer
 from gossamer.training.inner.workload import workload_of
 from gossamer.training.models.pretrained import Pretrained
 from gossamer.training.spec.run_spec import parse_run_spec
+from gossamer.training.spec.sections import AdamWSpec
 from tests.devices.runs import FP32, make_run, of_family, relative_error
 from tests.training import streamed_runs
 from tests.training.conftest import TINY
@@ -48,6 +49,8 @@ def assert_same_steps(trainer, eager):
 def test_the_graphs_that_train_are_those_that_were_checked(tmp_path, monkeypatch, lora):
     if lora:
         run = streamed_runs.make_run(tmp_path, streamed_runs.KINDS["dense"])
+        optimizer = AdamWSpec(learning_rate=0.01, warmup_steps=0)  # Whitening would amplify rounding errors.
+        run = dataclasses.replace(run, spec=replace(run.spec, optimizer=optimizer))
     else:
         run = of_family(make_run(tmp_path), "Qwen3", tmp_path / "qwen", "")
         run = dataclasses.replace(run, spec=replace(run.spec, train=replace(run.spec.train, batch=3)))

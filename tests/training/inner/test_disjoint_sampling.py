@@ -1,5 +1,6 @@
 """Trainers of runs with ``train.sampling = "disjoint"``."""
 
+import msgspec
 import numpy as np
 import pytest
 import torch
@@ -27,7 +28,8 @@ def test_resuming_after_skipped_steps_is_bit_identical(kind, request, make_train
 
 
 def test_checkpoints_of_other_runs_have_no_new_keys(spec, make_trainer):
-    _, metadata = read_safetensors(make_trainer(spec).save())
+    train = msgspec.structs.replace(spec.train, sampling=msgspec.UNSET)
+    _, metadata = read_safetensors(make_trainer(msgspec.structs.replace(spec, train=train)).save())
     assert metadata.keys() == {"format", "run", "layout", "step", "tokens"}
 
 

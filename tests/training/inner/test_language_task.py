@@ -29,6 +29,7 @@ from gossamer.training.models.tuning.tuned_checkpoint import decoder_keys
 from gossamer.training.one_byte.directions import direction_words, signs_of
 from gossamer.training.one_byte.learner import OneByteLearner, ProbeRun, build_one_byte_task
 from gossamer.training.spec.run_spec import RunSpec, SpecError, check_startable, parse_run_spec
+from gossamer.training.spec.sections import AdamWSpec
 from tests.training.exports import export_safetensors
 from tests.training.inner.language_tasks import chats as chats
 from tests.training.inner.language_tasks import merging_spec, merging_task
@@ -157,7 +158,7 @@ def test_spec_without_model_hashes_is_not_startable(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("toml", "expected"),
     [
-        ('name = "x"\n[model]\nkind = "huggingface"\n', "shared"),
+        ('name = "x"\ninit = "per-peer"\n[model]\nkind = "huggingface"\n', "shared"),
         (
             'name = "x"\ninit = "shared"\n[model]\nkind = "huggingface"\nparameters = 3\n[one_byte]\n',
             "files_bytes",
@@ -225,6 +226,7 @@ def test_rate_can_follow_the_magnitude_of_the_base_weights(tmp_path: Path, text:
     weights = {name: values.sign() for name, values in load_file(file).items()}
     save_file(weights, file, metadata={"format": "pt"})
     plain = merging_spec(Pretrained.read(directory), "text", "[model.lora]")
+    plain = replace(plain, optimizer=AdamWSpec(learning_rate=0.02, warmup_steps=0))
     moved = []
     for spec in (plain, replace(plain, optimizer=replace(plain.optimizer, scale_with_weights=True))):
         task = merging_task(directory, text, lora="[model.lora]")

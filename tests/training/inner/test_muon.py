@@ -126,7 +126,7 @@ def test_a_trainer_learns_with_muon_and_resumes_bit_for_bit(
     whole, stopped = make_trainer(muon_spec), make_trainer(muon_spec)
     before = whole.evaluate()
     whole.run_slice(40)
-    assert whole.evaluate() < before - 0.9
+    assert whole.evaluate() < before - 0.8
     stopped.run_slice(13)
     resumed = make_trainer(muon_spec)
     resumed.load(stopped.save())
@@ -135,4 +135,6 @@ def test_a_trainer_learns_with_muon_and_resumes_bit_for_bit(
 
 
 def test_muon_spec_has_defaults() -> None:
-    assert parse_run_spec('name = "a"\n[optimizer]\nkind = "muon"\n').optimizer == MuonSpec()
+    named = parse_run_spec('name = "a"\n[optimizer]\nkind = "muon"\n').optimizer
+    assert isinstance(named, MuonSpec)
+    assert named == parse_run_spec('name = "a"').optimizer

@@ -2,10 +2,12 @@
 
 import pytest
 import torch
+from msgspec.structs import replace
 
 from gossamer.training.inner.memory.memory_plan import MemoryPlan
 from gossamer.training.inner.trainer import Trainer
 from gossamer.training.spec.run_spec import parse_run_spec
+from gossamer.training.spec.sections import AdamWSpec
 from tests.training.conftest import TINY
 
 SPEC = parse_run_spec(TINY.replace("batch = 4", 'batch = 4\naccumulate = 2\nsampling = "disjoint"'))
@@ -13,9 +15,13 @@ SPEC = parse_run_spec(TINY.replace("batch = 4", 'batch = 4\naccumulate = 2\nsamp
 
 @pytest.fixture
 def trainers(corpus):
+    return pair_of(SPEC, corpus)
+
+
+def pair_of(spec, corpus):
     """Two equal trainers with four micro-batches in a step. The first suspends after each of them."""
     plan = MemoryPlan("fp32", None, rows=2)
-    suspended, whole = (Trainer.build(SPEC, corpus, device="cpu", plan=plan) for _ in range(2))
+    suspended, whole = (Trainer.build(spec, corpus, device="cpu", plan=plan) for _ in range(2))
     suspended.should_suspend = lambda: True
     return suspended, whole
 
@@ -51,8 +57,9 @@ def test_a_merge_within_a_step_is_kept_and_repeats_no_work(trainers):
     torch.testing.assert_close(suspended.read() - whole.read(), change, atol=1e-3, rtol=0)
 
 
-def test_running_out_of_memory_in_a_suspended_step_counts_no_micro_batch_twice(trainers):
-    suspended, whole = trainers
+def test_running_out_of_memory_in_a_suspended_step_counts_no_micro_batch_twice(corpus):
+    spec = replace(SPEC, optimizer=AdamWSpec())  # Muon would overwrite the gradient.
+    suspended, whole = pair_of(spec, corpus)
 
     def fail_once(*_):
         hook.remove()

@@ -35,7 +35,9 @@ def kind(request: pytest.FixtureRequest) -> str:
 
 @pytest.fixture
 def spec(kind: str, spec: RunSpec, labelled_spec: RunSpec) -> RunSpec:
-    return spec if kind == "gpt" else labelled_spec
+    train = msgspec.structs.replace(spec.train, sampling=msgspec.UNSET)
+    gpt = msgspec.structs.replace(spec, train=train, optimizer=AdamWSpec())
+    return gpt if kind == "gpt" else labelled_spec
 
 
 @pytest.fixture
@@ -200,6 +202,7 @@ def test_peers_start_differently_unless_the_run_shares_its_initial_weights(
     spec: RunSpec, make_trainer: MakeTrainer
 ) -> None:
     shared = msgspec.structs.replace(spec, init="shared")
+    spec = msgspec.structs.replace(spec, init="per-peer")
     own = [weights_hash(make_trainer(spec, peer).read()) for peer in ("peer-a", "peer-b")]
     same = [weights_hash(make_trainer(shared, peer).read()) for peer in ("peer-a", "peer-b")]
     assert own[0] != own[1]

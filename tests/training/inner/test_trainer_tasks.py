@@ -56,6 +56,7 @@ class TokensTask:
     unit = "token"
     held_out_bytes = 1
     held_out_digest = b""
+    sequences = None
 
     def __init__(self, *, joined: int = 1, masked: float = 0.4) -> None:
         self.model: nn.Module = Tied()

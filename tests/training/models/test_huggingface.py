@@ -14,11 +14,9 @@ import pytest
 import torch
 from safetensors.torch import load_file, save_file
 
-from gossamer.common import cbor
 from gossamer.training.models.definition.extras import INSTALL
-from gossamer.training.models.definition.pretrained_config import canonical_config
 from gossamer.training.models.formats.base_weights import base_from_bytes, base_to_bytes
-from gossamer.training.models.huggingface import LAYERS_MAX, inspect_config
+from gossamer.training.models.huggingface import LAYERS_MAX
 from gossamer.training.models.pretrained import SEGMENT_BYTES, Pretrained, PretrainedError, WeightsFile
 from tests.training.tiny_models import CHATML, CONFIGS, CONTEXT, POSITIONS, VOCABULARY, edit_json, save_model
 
@@ -138,23 +136,6 @@ def test_extra_files_round_trip_without_local_paths(tmp_path: Path) -> None:
     assert "alice" not in pretrained.extra_files["tokenizer_config.json"]
     assert "auto_map" not in pretrained.extra_files["tokenizer_config.json"]
     assert Pretrained.from_bytes(pretrained.to_bytes()) == pretrained
-
-
-def test_model_files_are_compatible_with_gossamer_0_1_0(tmp_path: Path) -> None:
-    """That version accepts a canonical config with any keys, and a tokenizer."""
-
-    class Files(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-        config: str
-        tokenizer: str
-
-    save_model(tmp_path, chat=CHATML)
-    pretrained = Pretrained.read(tmp_path)
-    files = cbor.decode(pretrained.to_bytes(), Files, bytes_max=1 << 20)
-    assert canonical_config(files.config, "") == files.config
-    assert inspect_config(files.config, CONTEXT) == inspect_config(pretrained.config, CONTEXT)
-    older = cbor.encode(Files(config=pretrained.config, tokenizer=pretrained.tokenizer))
-    assert pretrained.without_extra_files().to_bytes() == older
-    assert Pretrained.from_bytes(older) == pretrained.without_extra_files()
 
 
 def test_weight_files_list_their_segments(tmp_path: Path) -> None:

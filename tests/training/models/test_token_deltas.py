@@ -54,24 +54,23 @@ def trained_weights(trainer):
 
 
 @pytest.fixture(scope="module", params=[forget_end, forget_tied_end])
-def old_run(request, tmp_path_factory):
-    return make_run(tmp_path_factory.mktemp("run"), change_model=request.param)
+def frozen_run(request, tmp_path_factory):
+    return make_run(tmp_path_factory.mktemp("run"), f"{LORA}\ntrain_tokens = []", request.param)
 
 
 @pytest.fixture
-def run(old_run):
-    return with_tokens(old_run, "<|im_end|>")
+def run(frozen_run):
+    return with_tokens(frozen_run, "<|im_end|>")
 
 
-def test_new_run_trains_only_the_untrained_token(old_run, monkeypatch):
+def test_new_run_trains_only_the_untrained_token(frozen_run, monkeypatch):
     monkeypatch.setattr(embedding_rows, "BLOCK_VALUES", 1000)
-    assert new_spec(old_run.base).model.lora.train_tokens == ("<|im_end|>",)
-    assert new_spec(old_run.base, "train_tokens = []").model.lora.train_tokens == ()
+    assert new_spec(frozen_run.base).model.lora.train_tokens == ("<|im_end|>",)
+    assert new_spec(frozen_run.base, "train_tokens = []").model.lora.train_tokens == ()
 
 
-def test_old_run_keeps_its_layout_and_names_the_token(old_run, tmp_path, log_entries):
-    assert old_run.spec.model.lora.train_tokens is UNSET
-    log_model_notes(facts_of(old_run.trainer("cpu").task))
+def test_a_token_that_stays_frozen_is_named(frozen_run, log_entries):
+    log_model_notes(facts_of(frozen_run.trainer("cpu").task))
     assert any("cannot learn '<|im_end|>'," in entry["event"] for entry in log_entries)
 
 
