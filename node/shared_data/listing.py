@@ -67,6 +67,10 @@ class Listing(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         return sum(file.size for file in self.files)
 
     @property
+    def contents(self) -> list[tuple[int, object]]:
+        return [(file.size, file.segments) for file in self.files]
+
+    @property
     def has_whole_files(self) -> bool:
         return any(file.format not in (RECORDS, TEXTS) for file in self.files)
 

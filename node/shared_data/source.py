@@ -34,6 +34,7 @@ from gossamer.node.downloads.subjects import DATA
 from gossamer.node.home.config import NodeConfig
 from gossamer.node.home.config_file import LoadedConfig
 from gossamer.node.home.folder import Home
+from gossamer.node.migrate.whole_files import find_listed
 from gossamer.node.runs.run_options import read_options
 from gossamer.node.shared_data.from_hub import HubCopy
 from gossamer.node.shared_data.listing import Listing, listing_ref
@@ -50,7 +51,6 @@ from gossamer.node.shared_data.records import (
     discard_waiting,
     waiting_folder,
 )
-from gossamer.node.shared_data.whole_files import find_listed
 from gossamer.training.data.documents import DataError
 from gossamer.training.data.loading.location import DataLocation
 from gossamer.training.data.parsing.columns import NO_COLUMNS, Columns
@@ -123,7 +123,7 @@ class DataSource:
         discard_waiting(self._runs_folder, self.shared)
         own = None
         if lacking and listing.has_whole_files and self._own_path:
-            own = await in_thread(find_listed, listing, self._own_path)
+            own = await in_thread(find_listed, listing.contents, self._own_path)
         for number, file in lacking.items():
             await folder.resume(file, copy_of=own.get(number) if own else None)
         folder.check_free_space()
@@ -239,7 +239,7 @@ class DataSource:
         """Only a node that was started from a spec, and not from an invite, can be the founder's."""
         path = self._own_path if self._is_mixed else self._named_path
         if path and read_options(Home.at(self._runs_folder.parent), run_id(self.spec)).spec_file:
-            found = find_listed(listing, path)
+            found = find_listed(listing.contents, path)
             return path if found is not None and len(found) < len(listing.files) else None
         return None
 

@@ -24,7 +24,6 @@ from gossamer.cli.testnet.folder import (
     prepare_nodes,
     purge,
     supervisor_home,
-    with_legacy_defaults,
 )
 from gossamer.cli.testnet.live_view import LiveView, NodeRow, PlainView, row_line, time_left, view_for
 from gossamer.cli.testnet.node_process import SAMPLE_EVERY_S, StallDetector, free_ports
@@ -45,7 +44,6 @@ from gossamer.training.spec.models import HuggingFaceSpec
 from gossamer.training.spec.run_spec import RunSpec, spec_as_toml
 from gossamer.training.spec.sections import JsonlDataSpec, TextDataSpec
 from tests.cli.fake_node import MERGE, status_of
-from tests.cli.testnet.launches import launch_plan
 
 SPEC = RunSpec(name="demo")
 
@@ -247,39 +245,6 @@ def test_shared_losses_are_measured_once(tmp_path: Path) -> None:
         assert measured.count("own") == 3 + alone
         assert "merged" not in measured
         assert [node.name for node in (*swarm, *baseline) if "curve" in node.measure] == ["node-1"]
-
-
-RELEASED_SPEC = """
-name = "testnet"
-init = "shared"
-schedule.preset = "every"
-exchange.every_steps = 15
-outer = { kind = "nesterov", rate = 1.0, momentum = 0.6, warmup = 0.3, wire = "nf2" }
-[optimizer]
-kind = "muon"
-learning_rate = 0.04
-adamw_learning_rate = 6e-3
-warmup_steps = 100
-momentum = 0.9
-weight_decay = 0.02
-beta2 = 0.99
-"""
-
-
-def test_the_default_testnet_of_an_earlier_release_is_resumed(tmp_path: Path) -> None:
-    spec = launch_plan(tmp_path).spec
-    assert with_legacy_defaults(tmp_path, spec) == spec
-    released = "be8c7944efd6aa0ed51110ed754a79b83038b645718f1ae44c1169cd5f21804a"
-    (tmp_path / "testnet.json").write_text(json.dumps({"run_id": released, "nodes": 4, "alone": 0}))
-    (tmp_path / "run.toml").write_text(RELEASED_SPEC)
-    shorter = launch_plan(tmp_path, "--steps", 30).spec
-    assert shorter.train.steps == 30
-    assert with_legacy_defaults(tmp_path, shorter) == shorter
-    claim_folder(
-        LaunchPlan(
-            tmp_path, with_legacy_defaults(tmp_path, spec), 4, 0, keep=False, kill_demo=False, fresh=False
-        )
-    )
 
 
 def test_each_node_gets_its_part_of_the_data(tmp_path: Path) -> None:

@@ -33,7 +33,6 @@ HALFWAY = Overview(
     [
         (SPEC, True, 4, 86),
         (SPEC, False, 4, 84),
-        (parse_run_spec(SCRATCH.replace(f"recipe = {RECIPE}", "recipe = 4")), True, 10, 86),
         (parse_run_spec(RUN + "outer.momentum = 0.0"), True, 6, 86),
     ],
 )

@@ -21,12 +21,12 @@ from gossamer.training.data.loading.location import DataLocation
 from gossamer.training.data.record_keys import key_of
 from gossamer.training.privacy.ledger import Ledger
 from gossamer.training.spec.run_spec import RECIPE, RunSpec, parse_run_spec, run_id
-from gossamer.training.spec.sections import OneByteSpec
 from gossamer.training.spec.shared_data import MixedSourceSpec, SharedDataSpec
 from tests.node.daemon.in_process import daemon_main
 from tests.training.private_runs import RECORDS, SPEC, charge, write_records
 
 TEXT = parse_run_spec('name = "plain"\ndata.source = "text"\n')
+ONE_BYTE = parse_run_spec('name = "plain"\ndata.source = "text"\n[one_byte]')
 PLAIN = parse_run_spec(
     f'name = "plain"\nrecipe = {RECIPE}\nmodel.kind = "huggingface"\ndata.source = "jsonl"\n'
 )
@@ -52,7 +52,7 @@ def check(home: Home, spec: RunSpec, data: Path | None, *, joins: bool = False, 
     OwnData(home, NodeConfig(data_path=data, train=trains), spec).check_at_start(is_first_join=joins)
 
 
-@pytest.mark.parametrize("spec", [TEXT, replace(TEXT, init="shared", one_byte=OneByteSpec()), PLAIN, SHARED])
+@pytest.mark.parametrize("spec", [TEXT, ONE_BYTE, PLAIN, SHARED])
 def test_a_run_without_noise_is_refused(home, mine, spec):
     with pytest.raises(ProtectedRecords, match=r"mine\.jsonl") as refusal:
         check(home, spec, mine)

@@ -17,7 +17,6 @@ def points(toml):
 
 def test_only_older_recipes_cap_the_merge_points():
     chosen = "train.steps = 1_000_000\nexchange.every_steps = 4"
-    assert points(f"recipe = 2\n{chosen}") == 10_000
     assert points(f"recipe = {RECIPE}\n{chosen}") == 250_000
 
 

@@ -1,15 +1,11 @@
 """A checkpoint and its account are stored and dropped together, also when the account is from an earlier release."""
 
 import pytest
-from blake3 import blake3
 
 from gossamer.gossip.merge.rules.blob_sizes import Precision
-from gossamer.gossip.stored_file import SEALED_CBOR
 from gossamer.netsim.world.disk import SimDisk
 from gossamer.node.state.account import FOLDER, Account, SavedSlot
 from gossamer.node.state.checkpoints import Checkpoints
-from gossamer.node.state.earlier_account import SavedContribution, account_of
-from gossamer.node.state.persistent_state import NodeState
 from gossamer.node.status import MergeReport
 
 BASE, GENESIS = b"\1" * 32, bytes(32)
@@ -59,25 +55,4 @@ async def test_damaged_account_does_not_cost_the_checkpoint(suffix, expected, au
     await Checkpoints(disk).save(1, b"state", ACCOUNT)
     await disk.write_atomic(f"{FOLDER}/{1:012d}{suffix}", b"something else")
     checkpoint = await Checkpoints(disk).load()
-    assert (
-        await account_of(disk, checkpoint, NodeState(last_merge=REPORT), genesis=GENESIS, shards=2)
-        == expected
-    )
-
-
-@pytest.mark.parametrize("is_large", [False, True])
-async def test_files_of_an_earlier_release_become_an_account(is_large, autojump_clock):
-    disk = SimDisk()
-    name = f"checkpoints/{1:012d}-5-{blake3(b'state').hexdigest()}-{BASE.hex()}.safetensors"
-    await disk.write_atomic(name, b"state")
-    saved = SavedContribution(BASE, 2, 9, [b"two", b"three"], first_partition=2)
-    if is_large:
-        saved = SavedContribution(BASE, 2, 9, [], 2, (3, 5), blake3(b"twothree").digest())
-        await disk.write_atomic("merges/contribution.inputs", b"twothree")
-    await disk.write_atomic("merges/contribution", SEALED_CBOR.encode(saved))
-    state = NodeState(last_merge=REPORT, tokens_at_last_merge=4, tokens_by_shard=(4, 6))
-    account = await account_of(disk, await Checkpoints(disk).load(), state, genesis=GENESIS, shards=2)
-    slot = SavedSlot(BASE, OFFER.tokens, Precision.USUAL, OFFER.inputs)
-    assert account == Account(BASE, None, (4, 6), [slot])
-    await Checkpoints(disk).save(6, b"later", account)
-    assert not disk.files_in("merges")
+    assert checkpoint.account_or_base(GENESIS) == expected

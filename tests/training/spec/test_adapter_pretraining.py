@@ -15,8 +15,6 @@ from gossamer.training.spec.defaults import fine_tuning_run
 from gossamer.training.spec.models import HuggingFaceSpec, LoraSpec
 from gossamer.training.spec.pretraining import is_large_text, is_pretraining
 from gossamer.training.spec.run_spec import (
-    RECIPE,
-    SpecError,
     canonical_bytes,
     parse_run_spec,
     spec_as_toml,
@@ -69,11 +67,6 @@ def test_conversations_continue_with_the_same_rows_in_small_steps():
     taught = planned(QWEN3_8B, 1e9)
     tuned = with_tuning_steps(taught)
     assert (tuned.lora, tuned.step_tokens, is_pretraining(tuned)) == (taught.lora, 2048, False)
-
-
-def test_earlier_recipes_have_no_rows():
-    with pytest.raises(SpecError, match="train_rows needs recipe = 6"):
-        parse_run_spec(spec_as_toml(planned(QWEN3_8B, 1e9)).replace(f"recipe = {RECIPE}", "recipe = 5"))
 
 
 @given(st.sets(st.integers(0, 300_000), min_size=1))

@@ -30,9 +30,9 @@ def test_any_length_gives_a_valid_spec_that_can_be_continued(text, tokens):
 
 @pytest.mark.parametrize(
     "text",
-    [SCRATCH + "[model.lora]", SCRATCH + "[one_byte]", SCRATCH.replace(f"recipe = {RECIPE}", "recipe = 3")],
+    [SCRATCH + "[model.lora]", SCRATCH + "[one_byte]"],
 )
-def test_random_weights_need_a_recent_recipe_and_merges_of_all_weights(text):
+def test_random_weights_need_merges_of_all_weights(text):
     with pytest.raises(SpecError, match="from_scratch"):
         parse_run_spec(text)
 

@@ -20,7 +20,6 @@ MODEL = '[model]\nkind = "huggingface"\nname = "a/b"\ncontext = 16\n'
         (ONE_BYTE.format(top='outliers = "keep"', more=""), "use outliers"),
         (ONE_BYTE.format(top=f'start = "{"ab" * 32}"', more=""), "remove start"),
         (ONE_BYTE.format(top="", more="[train]\naccumulate = 2\n"), "train.accumulate"),
-        (ONE_BYTE.format(top="", more=f"{MODEL}[model.lora]\nrank = 4\n"), "needs recipe = 2"),
         (
             ONE_BYTE.format(top=f"recipe = {RECIPE}", more=f"{MODEL}[model.lora]\nrank = 65\n"),
             "rank to 64 or less",

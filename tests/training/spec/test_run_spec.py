@@ -107,7 +107,6 @@ MLP = '[model]\nkind = "mlp"\ninputs = 64\nclasses = 10\n'
         ("[outer]\nkind = 'pairs'\nmomentum = 0.9", "outer.momentum = 0.9: set it to 0.37", "[outer]"),
         ("[outer]\nkind = 'pairs'\n[exchange]\nfragments = 2", "fragments from 2 to 1", "correct"),
         ("[outer]\nkind = 'pairs'\n[exchange]\nrule = 'mean'", "exchange.rule", "correct"),
-        ("[outer]\nkind = 'nesterov'\nshards = 4", "needs recipe = 5", "correct"),
         ("[outer]\nkind = 'nesterov'\nshards = 4\nstreaming = true", "remove one of them", "correct"),
         ("[outer]\nkind = 'nesterov'\nstreaming = true", "set exchange.fragments from 2 to 6", "correct"),
         ("[outer]\nrate = 0.5", "there is no key outer.rate", "kind"),

@@ -95,7 +95,9 @@ async def test_one_byte_run_has_no_stored_weights(home: Home) -> None:
     )
     home.create()
     with pytest.raises(GossamerError, match="has left no weights in this home") as refused:
-        await continue_run(home, await StoredRun.open(home, run), run.spec, learning_rate=None)
+        await continue_run(
+            home, await StoredRun.open(home, run), run.spec, home.data_folder, learning_rate=None
+        )
     assert "gossamer run, and then gossamer export" in refused.value.fix
 
 
@@ -123,11 +125,11 @@ def test_continue_starts_from_the_last_weights(
     spec = load_run_spec(tmp_path / "more.toml")
     assert (spec.name, spec.train.steps, spec.optimizer.learning_rate) == ("notes", 9, 0.001)
     assert spec.init == "shared"
-    copy_base_from_past_runs(home, spec)
+    copy_base_from_past_runs(home, spec, home.run_folder(run_id(spec)) / "shards")
     (blob,) = (home.run_folder(run_id(spec)) / "shards").iterdir()
     assert blob.name.startswith(str(spec.start))
     assert blob.read_bytes() == stored_weights.numpy().tobytes()
-    copy_base_from_past_runs(home, spec)
+    copy_base_from_past_runs(home, spec, home.run_folder(run_id(spec)) / "shards")
 
 
 def test_continue_ignores_a_data_path_that_is_meant_for_other_runs(

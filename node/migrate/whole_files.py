@@ -3,21 +3,24 @@
 from __future__ import annotations
 
 from collections import defaultdict
+from collections.abc import Sequence
 from contextlib import suppress
 from itertools import chain, islice
 from pathlib import Path
 
 from gossamer.common.errors import GossamerError
 from gossamer.node.downloads.files import segment_hashes
-from gossamer.node.shared_data.listing import Listing
 from gossamer.training.data.files.text_files import find_files
 from gossamer.training.data.read_report import ReadReport
 
 SEARCHED_FILES_MAX = 1_000_000
 
 
-def find_listed(listing: Listing, root: Path) -> dict[int, Path] | None:
-    """Return the listed files that ``root`` still has, by their numbers, or None if it has no files at all."""
+def find_listed(listed: Sequence[tuple[int, object]], root: Path) -> dict[int, Path] | None:
+    """Return the files that ``root`` still has, by their numbers, or None if it has no files at all.
+
+    ``listed`` has the size and the hashes of the segments of each file.
+    """
     try:
         read = [file.path for file in find_files(root, None, ReadReport())]
     except GossamerError:
@@ -26,8 +29,8 @@ def find_listed(listing: Listing, root: Path) -> dict[int, Path] | None:
         return None
     wanted = defaultdict(list)
     found: dict[int, Path] = {}
-    for number, file in enumerate(listing.files):
-        wanted[file.size, file.segments].append(number)
+    for number, file in enumerate(listed):
+        wanted[file].append(number)
     sizes = {size for size, _ in wanted}
     # The listing may have files that are no longer read as data, such as those that git ignores.
     for path in dict.fromkeys(chain(read, islice(root.rglob("*"), SEARCHED_FILES_MAX))):
