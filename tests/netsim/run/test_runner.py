@@ -32,6 +32,9 @@ from gossamer.training.spec.sections import PHASE_MERGES_MAX
 Line = Sample | Event | SeedResult
 
 
+FIXED = '[run.schedule]\npreset = "constant"'
+
+
 def scenario(toml: str = "", **changes: object) -> Scenario:
     """Return a 26-second scenario with three machines and two merges, with ``toml`` appended and keys overridden."""
     made = parse_scenario(f"""
@@ -354,7 +357,7 @@ attacker = "nan-fragments"
 
 
 def test_run_is_fitted_to_the_merge_interval() -> None:
-    made = fit_to_duration(scenario(duration_s=600, merge_every_s=60, machines__step_s=0.1))
+    made = fit_to_duration(scenario(FIXED, duration_s=600, merge_every_s=60, machines__step_s=0.1))
     assert made.run.train.steps == 6000
     assert Schedule.of(made.run).merge_points == tuple(round(number / 10, 9) for number in range(1, 11))
     assert fit_to_duration(made) == made
@@ -372,7 +375,7 @@ def test_run_is_unchanged_without_a_merge_interval() -> None:
 
 def test_number_of_merges_is_clamped() -> None:
     for duration_s, every_s, merges in ((10, 600, 1), (1e5, 1, PHASE_MERGES_MAX)):
-        made = fit_to_duration(scenario(duration_s=duration_s, merge_every_s=every_s))
+        made = fit_to_duration(scenario(FIXED, duration_s=duration_s, merge_every_s=every_s))
         assert len(Schedule.of(made.run).merge_points) == merges
 
 
@@ -432,7 +435,7 @@ def test_topology_restricts_mixing() -> None:
         for number in range(6):
             numbers[stub_signer(1, number).peer] = number
         with patch.object(PeerExchanges, "_may_mix_with", seen):
-            lines_of(scenario(machines__step_s=0.1, nodes=5, topology=topology))
+            lines_of(scenario(FIXED, machines__step_s=0.1, nodes=5, topology=topology))
         return met
 
     assert partners("full") == {(a, b) for a in range(5) for b in range(5) if a != b}
