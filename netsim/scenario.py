@@ -121,6 +121,10 @@ class MembersSpec(_Section, frozen=True, kw_only=True):
     """The probability that a machine outside the founder's home joins only during the founder's first shift."""
     shared_router: Share = 0.0
     """The probability that a machine is behind an earlier one's router. Partitions do not separate such machines."""
+    founder_leaves: Share = 0.0
+    """The probability that the founder leaves for good, once the others have joined."""
+    all_off: Share = 0.0
+    """The probability of one to three hours in which every machine is off. They add to ``duration_s``."""
 
 
 class _Fault(_Section, frozen=True, kw_only=True, tag_field="kind"):

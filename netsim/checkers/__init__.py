@@ -17,6 +17,7 @@ from gossamer.netsim.checkers.order import Agreement, Monotonic
 from gossamer.netsim.checkers.rebase import Rebase
 from gossamer.netsim.checkers.record_graph import RecordGraph
 from gossamer.netsim.checkers.reputation import HonestNotBanned
+from gossamer.netsim.checkers.resumption import Resumption
 from gossamer.netsim.checkers.shared_head import SharedHead
 from gossamer.netsim.checkers.swarm import FinalAgreement, MembershipConvergence, MergeProgress
 from gossamer.netsim.checkers.updates import ExactUpdates
@@ -52,6 +53,7 @@ def build(
         LostWork(world, report),
         FinalAgreement(world, report, healing_s_max),
         SharedHead(world, report, healing_s_max),
+        Resumption(world, report),
         *(_step_checkers(world, report, marks) if marks else []),
     ]
 

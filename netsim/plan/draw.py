@@ -6,9 +6,10 @@ the other choices. All functions are pure.
 
 from __future__ import annotations
 
+import dataclasses
 import math
 import random
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from typing import Any
 
@@ -17,6 +18,7 @@ from msgspec.structs import replace
 
 from gossamer.netsim import scenario as schema
 from gossamer.netsim.plan.jobs import with_job
+from gossamer.netsim.plan.lives import Outage, draw_founders_exit, draw_outage
 from gossamer.netsim.plan.members import after_joining, draw_late_joins, draw_routers, draw_size
 from gossamer.netsim.plan.shifts import QuietPeriod, Shift, draw_day, is_idle, quiet_periods
 from gossamer.netsim.scenario import Fault, Range, Scenario
@@ -63,6 +65,22 @@ class SeedPlan:
     routers: tuple[int, ...]
     """The router of each initial machine."""
     late_joins_s: dict[int, float]
+    founder_leaves_s: float | None = None
+    outage: Outage | None = None
+
+    def with_outage(self, outage: Outage) -> SeedPlan:
+        return dataclasses.replace(
+            self,
+            outage=outage,
+            faults=tuple(dataclasses.replace(each, at_s=outage.delayed(each.at_s)) for each in self.faults),
+            calm_at_s=outage.delayed(self.calm_at_s),
+            shifts=tuple(map(outage.delayed_shift, self.shifts)),
+            founder_leaves_s=self.founder_leaves_s and outage.delayed(self.founder_leaves_s),
+        )
+
+    def shifts_of(self, machine: int) -> Sequence[Shift]:
+        shifts = [shift for shift in self.shifts if shift.machine == machine]
+        return shifts or (self.outage.shifts_of(machine) if self.outage else ())
 
     def router_of(self, machine: int) -> int:
         return self.routers[machine] if machine < len(self.routers) else machine
@@ -71,9 +89,11 @@ class SeedPlan:
         calm_s, slack_s = self.calm_at_s, scenario.timer_slack_s
         times_s = [at_s for each in self.faults for at_s in (each.at_s, each.at_s + each.for_s)]
         times_s += self.late_joins_s.values()
-        yield from quiet_periods(
-            self.shifts, [0.0, *(min(at_s, calm_s) for at_s in times_s), calm_s], slack_s
-        )
+        shifts = self.shifts
+        if self.outage:
+            times_s += [self.outage.at_s, self.outage.delayed(self.outage.at_s)]
+            shifts = shifts or (self.outage.shifts_of(0)[0],)
+        yield from quiet_periods(shifts, [0.0, *(min(at_s, calm_s) for at_s in times_s), calm_s], slack_s)
         yield from quiet_periods((), [calm_s, scenario.duration_s], slack_s)
 
     def apply_to(self, scenario: Scenario) -> Scenario:
@@ -82,7 +102,8 @@ class SeedPlan:
         run = replace(
             run, outer=self.outer or run.outer, init=self.init or run.init, merge=self.merge or run.merge
         )
-        return replace(scenario, run=run, nodes=len(self.routers))
+        duration_s = scenario.duration_s + (self.outage.for_s if self.outage else 0.0)
+        return replace(scenario, run=run, nodes=len(self.routers), duration_s=duration_s)
 
     def summary(self) -> dict[str, Any]:
         run: dict[str, Any] = {} if self.outer is None else {"outer": msgspec.to_builtins(self.outer)}
@@ -93,6 +114,10 @@ class SeedPlan:
         if self.job is not None:
             run["job"] = msgspec.to_builtins(self.job)
             run["swarm"] = {"routers": list(self.routers), "late": list(self.late_joins_s)}
+        if self.founder_leaves_s is not None:
+            run["founder_leaves_s"] = round(self.founder_leaves_s)
+        if self.outage is not None:
+            run["all_off"] = {"at_s": self.outage.at_s, "for_s": round(self.outage.for_s)}
         return {
             "faults": {kind: round(rate, 2) for kind, rate in self.rates.items()},
             "strikes": len(self.faults),
@@ -170,7 +195,7 @@ def plan(scenario: Scenario, seed: int) -> SeedPlan:
             if not is_idle(shifts, at_s):
                 scheduled.append(ScheduledFault(f"{kind}/{at_s}", at_s, for_s, RANDOM_FAULTS[kind](rng)))
             at_s += rng.expovariate(rate / 3600)
-    return SeedPlan(
+    drawn = SeedPlan(
         faults=tuple(sorted(scheduled, key=lambda entry: entry.at_s)),
         rates=rates,
         churn_per_hour=sample_range(generator(seed, "churn"), scenario.churn.per_hour, logarithmic=True),
@@ -183,7 +208,10 @@ def plan(scenario: Scenario, seed: int) -> SeedPlan:
         shifts=shifts,
         routers=routers,
         late_joins_s=late_joins_s,
+        founder_leaves_s=draw_founders_exit(scenario, calm_at_s, generator(seed, "founder")),
     )
+    outage = draw_outage(scenario, calm_at_s, generator(seed, "outage"))
+    return drawn.with_outage(outage) if outage else drawn
 
 
 def _shifts(scenario: Scenario, seed: int, until_s: float) -> Iterator[Shift]:
@@ -196,10 +224,10 @@ def _shifts(scenario: Scenario, seed: int, until_s: float) -> Iterator[Shift]:
 
 
 def core(scenario: Scenario, seed: int, machines: list[int]) -> tuple[int, ...]:
-    """Choose the machines that stay up for the liveness phase. Volunteers may wait for their founder."""
+    """Choose the machines that stay up for the liveness phase. Among strangers, the first is one of them."""
     count = math.ceil(scenario.liveness.core * len(machines))
     if scenario.jobs and scenario.run.merge.newcomers:
-        return (0, *sorted(generator(seed, "core").sample(machines[1:], count - 1)))
+        return (machines[0], *sorted(generator(seed, "core").sample(machines[1:], count - 1)))
     chosen = sorted(generator(seed, "core").sample(machines, count))
     if scenario.keepers and chosen[0] >= scenario.nodes - scenario.keepers:
         chosen[0] = machines[0]  # Keepers alone have nothing to merge.

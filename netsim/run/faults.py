@@ -54,6 +54,7 @@ RecordEvent = Callable[[str, Sequence[int], str, float | None], None]
 """Records an event, given its kind, machines, detail and end time."""
 Degradation: TypeAlias = Slow | Throttle | SlowUplink | DiskFull | DiskSlow
 """A fault that degrades a machine's hardware while it lasts."""
+JOINED_POLL_S = 30.0
 
 
 class FaultInjector:
@@ -78,6 +79,8 @@ class FaultInjector:
         self._active_faults = 0
         self._off_duty: set[int] = set()
         """Machines between two shifts. Faults neither strike nor restart them."""
+        self.gone: set[int] = set()
+        """The founder, once it has left for good."""
         self._degradations: dict[int, list[tuple[Degradation, float]]] = {}
         """Each machine's active degradations and their severities. Faults of the same kind may overlap."""
         self._routes: dict[tuple[PeerId, PeerId], list[Route]] = {}
@@ -90,8 +93,10 @@ class FaultInjector:
             for scheduled in self._plan.faults:
                 nursery.start_soon(self._inject, scheduled)
             for machine in self._world.machines:
-                if shifts := [shift for shift in self._plan.shifts if shift.machine == machine.number]:
+                if shifts := self._plan.shifts_of(machine.number):
                     nursery.start_soon(self._work_shifts, machine, shifts)
+            if self._plan.founder_leaves_s is not None:
+                nursery.start_soon(self._lose_founder, self._plan.founder_leaves_s)
             if self._plan.churn_per_hour:
                 nursery.start_soon(self._churn, nursery)
 
@@ -115,7 +120,7 @@ class FaultInjector:
 
     def _switch_on(self, machine: SimMachine, rng: random.Random) -> None:
         """Start a machine. A new one gets bootstrap peers, and a returning one uses those it had."""
-        if machine.wanted or machine.number in self._off_duty:
+        if machine.wanted or machine.number in self._off_duty | self.gone:
             return
         known: list[int] | None = None
         if not machine.starts_s and machine.number:
@@ -146,6 +151,26 @@ class FaultInjector:
         else:
             await self._end(machine, "leave" if how == "sleep" else how)
             await trio.sleep_until(until_s)
+
+    async def _lose_founder(self, at_s: float) -> None:
+        """The simulator has no DHT, so the founder stays until all others have a merge and can find one member."""
+        founder, heir, *_ = self._world.machines
+        joining = self._world.machines[1 : self._scenario.nodes]
+
+        def has_joined(machine: SimMachine) -> bool:
+            node = machine.weights_node
+            has_merge = node is not None and node.mode.merges.last is not None
+            return bool(node and has_merge and (machine is heir or node.contact.book.get(heir.peer)))
+
+        while joining := [machine for machine in joining if not has_joined(machine)]:  # noqa: ASYNC110
+            await trio.sleep(JOINED_POLL_S)
+        await trio.sleep_until(at_s)
+        how = generator(self._seed, "founder", "exit").choice(("leave", "kill"))
+        self._record_event(how, [founder.number], "for good", None)
+        self.gone.add(founder.number)
+        founder.retired = True
+        with self._fault_active():
+            await self._end(founder, how)
 
     async def _churn(self, nursery: trio.Nursery) -> None:
         rng = generator(self._seed, "churn-times")

@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+from collections.abc import Collection
+
 import trio
 
+from gossamer.gossip.stewards.messages import EndRun
 from gossamer.netsim.plan import draw
 from gossamer.netsim.run.faults import RecordEvent
 from gossamer.netsim.scenario import Scenario
@@ -17,19 +20,25 @@ RESUMED_S = 10.0
 
 
 class LivenessPhase:
-    def __init__(self, world: World, scenario: Scenario, seed: int, record_event: RecordEvent) -> None:
+    def __init__(
+        self,
+        world: World,
+        scenario: Scenario,
+        seed: int,
+        record_event: RecordEvent,
+        *,
+        gone: Collection[int],
+        was_all_off: bool,
+    ) -> None:
         self._world = world
         self._spec = scenario.liveness
         self._seed = seed
         self._record_event = record_event
-        self.core = draw.core(
-            scenario, seed, [machine.number for machine in world.machines if machine.honest]
-        )
-        self._healthy = [
-            machine
-            for machine in world.machines
-            if machine.number in self.core or (machine.honest and self._spec.ailing_after_s)
-        ]
+        self._gone = gone
+        self._must_resume = was_all_off or bool(gone)
+        members = [machine for machine in world.machines if machine.honest and machine.number not in gone]
+        self.core = draw.core(scenario, seed, [machine.number for machine in members])
+        self._healthy = [each for each in members if each.number in self.core or self._spec.ailing_after_s]
 
     async def run(self, nursery: trio.Nursery) -> None:
         """Run until the swarm has settled, if the scenario ends then, and otherwise until cancelled."""
@@ -69,7 +78,10 @@ class LivenessPhase:
         return self._share_a_head() and all(node.phase == Phase.FINISHED for node in self._nodes())
 
     async def _wait_for_reunion(self) -> None:
-        """Wait until all members share a head, and none has unmerged steps from before the phase."""
+        """Wait until all members share a head, and none has unmerged steps from before the phase.
+
+        After an outage or without the founder, they must also have trained again.
+        """
         await trio.sleep(RESUMED_S)
         trained = {node.contact.local: node.mode.trainer.tokens for node in self._nodes()}
 
@@ -77,8 +89,15 @@ class LivenessPhase:
             tokens = node.mode.trainer.tokens
             return node.mode.merge_host.progress.settled >= trained.setdefault(node.contact.local, tokens)
 
+        def has_resumed() -> bool:
+            return any(
+                node.steps_per_s and node.mode.trainer.tokens > trained[node.contact.local]
+                for node in self._nodes()
+            )
+
         while not self._have_finished():
-            if self._share_a_head() and all(map(has_merged, self._nodes())):
+            is_reunited = self._share_a_head() and all(map(has_merged, self._nodes()))
+            if is_reunited and (not self._must_resume or has_resumed()):
                 return
             await trio.sleep(POLL_S)
 
@@ -107,6 +126,14 @@ class LivenessPhase:
         self._record_event("phase", self.core, "the members ask to finish", None)
         for number in self.core:
             node = self._world.machines[number].weights_node
+            if node and node.spec.stewards and self._gone:
+                self._end_for_steward(node)
             may_ask = node and (node.contact.stewardship.is_steward or not node.spec.stewards)
             if node and may_ask and not node.mode.has_final_merge():
                 node.mode.request_finish(cancel=False)
+
+    def _end_for_steward(self, node: WeightsNode) -> None:
+        """Sign the end with the absent founder's key, so that the seed need not train to the planned one."""
+        stewardship, founder = node.contact.stewardship, self._world.machines[0].identity
+        decided = stewardship.known.deciding(EndRun(in_ms=0), founder, node.runtime.wall_time_s())
+        stewardship.learn(decided.entries)

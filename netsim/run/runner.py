@@ -300,7 +300,14 @@ class _Run:
                 await faults.run()
                 await trio.sleep_forever()
             if self._scenario.liveness.last_s and end_s > self._plan.calm_at_s:
-                liveness = LivenessPhase(world, self._scenario, self._seed, self._record_event)
+                liveness = LivenessPhase(
+                    world,
+                    self._scenario,
+                    self._seed,
+                    self._record_event,
+                    gone=faults.gone,
+                    was_all_off=self._plan.outage is not None,
+                )
                 self._core = liveness.core
                 with trio.move_on_at(end_s):
                     await liveness.run(nursery)

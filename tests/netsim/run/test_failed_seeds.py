@@ -2,10 +2,13 @@
 
 import pytest
 
-from gossamer.netsim.plan.registry import load_scenario
+from gossamer.netsim.plan.registry import load_scenario, with_changes
 from gossamer.netsim.run.runner import run_seed
 
-CAMPAIGN = load_scenario("users-swarm-test")
+CAMPAIGN = with_changes(
+    load_scenario("users-swarm-test"), {"members.founder_leaves": 0, "members.all_off": 0}
+)
+"""The worlds in which these seeds failed."""
 SEEDS = {
     65005: "a large model restarts from an old checkpoint",
     65069: "a member trains on while an earlier offer is merged",

@@ -5,12 +5,13 @@ import trio
 from msgspec.structs import replace
 
 from gossamer.netsim import scenario
-from gossamer.netsim.checkers import shared_head
+from gossamer.netsim.checkers import resumption, shared_head
 from gossamer.netsim.plan import draw
 from gossamer.netsim.plan.registry import ScenarioError, load_scenario, with_changes
 from gossamer.netsim.plan.validation import check_scenario
 from gossamer.netsim.results import Event, Sample
 from gossamer.netsim.run.runner import run_seed
+from gossamer.node.weights.volunteering import Volunteering
 from tests.netsim.checked_world import caught, merging_every, simulate
 
 USERS = load_scenario("users-swarm-test")
@@ -54,6 +55,46 @@ def test_seeds_have_every_size_and_late_members_join_while_the_founder_works():
 def test_swarms_that_cannot_run_are_refused(changes, named):
     with pytest.raises(ScenarioError, match=named):
         check_scenario(with_changes(USERS, changes))
+
+
+def test_lives_are_drawn_for_friends_and_strangers_and_leave_the_rest_of_a_seed_alone():
+    plain = with_changes(USERS, {"members.founder_leaves": 0, "members.all_off": 0})
+    plans = {seed: draw.plan(USERS, seed) for seed in range(60)}
+    assert {plan.job.public for plan in plans.values() if plan.founder_leaves_s and plan.outage} == {
+        False,
+        True,
+    }
+    for seed, plan in plans.items():
+        before, outage = draw.plan(plain, seed), plan.outage
+        assert [each.name for each in plan.faults] == [each.name for each in before.faults]
+        assert (plan.routers, plan.late_joins_s) == (before.routers, before.late_joins_s)
+        if outage:
+            assert plan.calm_at_s == before.calm_at_s + outage.for_s
+            shifts = [shift for number in range(len(plan.routers)) for shift in plan.shifts_of(number)]
+            assert all(each.end_s <= outage.at_s or each.start_s >= outage.at_s + 3600 for each in shifts)
+
+
+ORPHANED = replace(
+    CALM,
+    nodes=3,
+    duration_s=700,
+    jobs=(scenario.Job(share_data=True, public=True),),
+    members=scenario.MembersSpec(founder_leaves=1, all_off=1),
+    liveness=scenario.LivenessSpec(last_s=550, core=1, reunion_s_max=400, finish_after_s=10, settled_s=10),
+    expect=(scenario.ExpectSpec(metric="finished_share", at_least=1),),
+)
+
+
+def test_volunteers_resume_after_hours_without_their_founder():
+    events = lines_of(ORPHANED, Event)
+    assert [event.machines for event in events if event.detail == "for good"] == [[0]]
+    assert [event.machines for event in events if event.what == "phase"] == [[1, 2]] * 2
+
+
+def test_volunteers_that_wait_for_ever_are_caught(monkeypatch):
+    monkeypatch.setattr(resumption, "IDLE_S_MAX", 300.0)
+    monkeypatch.setattr(Volunteering, "must_wait", property(lambda _: trio.current_time() > 3600))
+    assert "resumption" in caught(run_seed(ORPHANED, 0, emit=lambda line: None).failures)
 
 
 def test_a_late_member_starts_at_its_time():

@@ -2,16 +2,19 @@
 
 import pytest
 
+from gossamer.gossip.merge.messages import MemberWork
 from gossamer.gossip.merge.rules.blob_sizes import Precision
 from gossamer.netsim.world.disk import SimDisk
-from gossamer.node.state.account import FOLDER, Account, SavedSlot
+from gossamer.node.state.account import FOLDER, Account, LeftOut, SavedSlot
 from gossamer.node.state.checkpoints import Checkpoints
 from gossamer.node.status import MergeReport
 
 BASE, GENESIS = b"\1" * 32, bytes(32)
 OFFER = SavedSlot(BASE, [range(4, 9), range(6, 9)], Precision.FINE, {2: b"two", 3: b"three"})
 SET_ASIDE = SavedSlot(None, [range(4, 7), range(6, 7)], Precision.USUAL, {0: b"zero"})
-ACCOUNT = Account(BASE, None, [4, 6], (OFFER, SET_ASIDE), tokens=10)
+LEFT_OUT = LeftOut(3, [], [MemberWork(peer="12D3KooW" + "a" * 44, tokens=5, dropped=0)])
+STRAY = SavedSlot(None, [range(4, 5), range(6, 7)], Precision.USUAL, {1: b"one"}, LEFT_OUT)
+ACCOUNT = Account(BASE, None, [4, 6], (OFFER, SET_ASIDE, STRAY), tokens=10)
 REPORT = MergeReport(
     record=BASE.hex(),
     height=1,
