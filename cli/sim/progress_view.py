@@ -41,7 +41,8 @@ class LinesView(AbstractContextManager["LinesView"]):
         pass
 
     def progress(self, job: Job, virtual_s: float) -> None:
-        self._running_s[job.variant, job.seed] = virtual_s
+        key = job.variant, job.seed
+        self._running_s[key] = min(virtual_s, self._durations_s[key])  # A seed's draw may lengthen it.
         self._show()
 
     def finished(self, result: SeedResult) -> None:

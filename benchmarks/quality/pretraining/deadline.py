@@ -2,8 +2,8 @@
 
     python -m benchmarks.quality.pretraining.deadline
 
-At 30% of the planned time, one of two members runs ``gossamer finish --in``, for an end at 36%. Both are restarted in
-between. The rivals end at about the same time: ``gossamer finish`` at 33%, ``gossamer finish --now`` at 36%, and a run
+At 30% of the planned time, one of two members runs ``gossamer finish --in``, for an end at 36%, or a plain
+``gossamer finish``. Both are restarted before the end. The rivals are ``gossamer finish --now`` at 36%, and a run
 that was planned for that length.
 """
 
@@ -30,7 +30,7 @@ from gossamer.training.spec.run_spec import RunSpec
 PAIR = Swarm((Member(),) * 2)
 SEEDS = (1, 2)
 PLANNED_S = 1000.0
-ASKED, RESTARTED, DECAYING, ENDED = 0.30, 0.32, 0.33, 0.36
+ASKED, RESTARTED, ENDED = 0.30, 0.32, 0.36
 ENDINGS = ("finish --in", "finish", "finish --now", "planned")
 
 
@@ -52,13 +52,12 @@ async def end_early(world: World, ending: str) -> None:
     await trio.sleep_until(ASKED * PLANNED_S)
     if ending == "finish --in":
         world.machines[0].node.mode.request_finish(cancel=False, in_s=(ENDED - ASKED) * PLANNED_S)
+    if ending == "finish":
+        world.machines[0].node.mode.request_finish(cancel=False, in_s=None)
     await trio.sleep_until(RESTARTED * PLANNED_S)
     for machine in world.machines:
         await world.leave(machine.number)
     nodes = await world.start_all()
-    if ending == "finish":
-        await trio.sleep_until(DECAYING * PLANNED_S)
-        nodes[0].mode.request_finish(cancel=False, in_s=None)
     if ending == "finish --now":
         await trio.sleep_until(ENDED * PLANNED_S)
         nodes[0].mode.request_finish(cancel=False)
