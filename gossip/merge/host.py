@@ -233,8 +233,8 @@ class Participation(Protocol):
     def handover_interval_s(self) -> float:
         """Return how often this node may hand over a contribution if it is slow because of its uplink, or else 0."""
 
-    def is_slow_seeder(self) -> bool:
-        """Return whether this node is a newcomer whose uplink is too slow to spare the owners any time."""
+    def is_too_slow_to_serve(self) -> bool:
+        """Return whether this node should neither own partitions nor pass updates on."""
 
 
 class ContributionPolicy(Participation, Protocol):
@@ -257,7 +257,7 @@ class FullParticipation:
     def handover_interval_s(self) -> float:
         return 0.0
 
-    def is_slow_seeder(self) -> bool:
+    def is_too_slow_to_serve(self) -> bool:
         return False
 
     def precision(self, point: int) -> Precision:

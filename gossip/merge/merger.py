@@ -174,7 +174,14 @@ class Merger:
             push=self._push,
         )
         self.seeding = Seeding(
-            swarm, chain=self.chain, shape=shape, sources=sources, timeouts=self._timeouts, ask=self._request
+            swarm,
+            chain=self.chain,
+            shape=shape,
+            blobs=host.blobs,
+            sources=sources,
+            timeouts=self._timeouts,
+            ask=self._request,
+            may_seed=lambda: not self._offers.is_poorly_connected(),
         )
         self._all_reduce = AllReduce(
             local=self._local,
@@ -214,8 +221,8 @@ class Merger:
         timeout_s = self._timeouts.transfer_s_max
         self._handover = Handover(swarm, sources=sources, ask=self._request, timeout_s=timeout_s)
         self._held = HeldInputs(host=host, shape=shape, sources=sources, timeout_s=timeout_s)
-        offers = Offers(context, policy=self.participation, handover=self._handover)
-        self.step = OuterStep(context, offers=offers, combiner=self.combiner, merger=self)
+        self._offers = Offers(context, policy=self.participation, handover=self._handover)
+        self.step = OuterStep(context, offers=self._offers, combiner=self.combiner, merger=self)
         self.member = MergeMember(
             context,
             disk=disk,
@@ -239,6 +246,7 @@ class Merger:
             step=self.step,
             combiner=self.combiner,
             sources=sources,
+            seeding=self.seeding,
             rotation=self._rotation,
             changed=self._changed,
             failed=self._weights_unavailable,

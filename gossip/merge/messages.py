@@ -24,6 +24,7 @@ REJOIN_PROTOCOL = ProtocolName("/gossamer/rejoin/1")
 _PARTICIPANTS_MAX = DEFAULT_LIMITS.merge_participants_max
 _PARTITIONS_MAX = DEFAULT_LIMITS.merge_fragments_max
 HOLDERS_MAX = 16
+AVOIDED_MAX = 64
 LEFT_OUT_MEMBERS_MAX = 64
 """Twice the number of members that can merge at once."""
 WORK_MEMBERS_MAX, WORK_TOKENS_MAX = 128, 2**45
@@ -117,6 +118,9 @@ class Standing(GossipMessage, frozen=True):
     last_height: Count
 
 
+Assistants = Annotated[list[PeerText], Meta(min_length=1, max_length=_PARTICIPANTS_MAX)]
+
+
 class Review(GossipMessage, frozen=True, kw_only=True):
     """The part of a record that exists only with ``merge.robust``."""
 
@@ -132,6 +136,8 @@ class Review(GossipMessage, frozen=True, kw_only=True):
     """The height of the earlier merge whose results this record repeats instead of averaging; normally 0."""
     repairs: Repairs | UnsetType = UNSET
     """The number of rollbacks so far that have halved the learning rate. Absent while there are none."""
+    assistants: Assistants | UnsetType = UNSET
+    """The contributors without a vote that were owners too, sorted."""
 
 
 class MemberWork(GossipMessage, frozen=True):
@@ -271,13 +277,15 @@ class WrongParent(GossipMessage, frozen=True, tag="Elsewhere"):
     participants: Count
 
 
-class MergePlan(GossipMessage, Broadcast, frozen=True):
+class MergePlan(GossipMessage, Broadcast, frozen=True, kw_only=True):
     """The contributions to average. Each owner sums its partitions and answers MergeResults within ``timeout_s``."""
 
     parent: Hash
     ballot: Ballot
     contributors: Annotated[list[SignedContribution], Meta(min_length=1, max_length=_PARTICIPANTS_MAX)]
     timeout_s: Annotated[float, Meta(gt=0, le=3600)]
+    assistants: Assistants | UnsetType = UNSET
+    """The contributors without a vote that are owners too, sorted."""
 
 
 class PartitionResult(GossipMessage, frozen=True, kw_only=True, tag="PieceResult"):
@@ -374,14 +382,31 @@ class HoldInputs(GossipMessage, frozen=True):
     inputs: Annotated[list[BlobRef], Meta(min_length=1, max_length=_PARTITIONS_MAX)]
 
 
+class WantSeeder(GossipMessage, frozen=True):
+    """Asks an owner from whom to fetch its update. Answered by Seeder."""
+
+    update: BlobRef
+    may_seed: bool
+    """Whether the sender will pass the update on."""
+    avoided: Annotated[list[PeerText], Meta(max_length=AVOIDED_MAX)]
+    """The members from which the sender will not fetch it."""
+
+
+class Seeder(GossipMessage, frozen=True):
+    """The owner itself, or a member that has asked for the same update before."""
+
+    peer: PeerText
+
+
 class AwaitUpdate(GossipMessage, frozen=True):
-    """Asks a seeder to answer with Noted once it has fetched this update, or has failed to."""
+    """Asks a seeder to answer with Noted once it has fetched this update."""
 
     update: BlobRef
 
 
 MergeRequest = (
-    AwaitUpdate
+    WantSeeder
+    | AwaitUpdate
     | HoldInputs
     | MergeCall
     | MergePlan
@@ -394,7 +419,15 @@ MergeRequest = (
 )
 
 MergeReply = (
-    MergeOffer | Nack | WrongParent | MergeResults | Acknowledgement | Ack | CommittedRecord | RecordNotHeld
+    MergeOffer
+    | Nack
+    | WrongParent
+    | MergeResults
+    | Acknowledgement
+    | Ack
+    | CommittedRecord
+    | RecordNotHeld
+    | Seeder
 )
 
 

@@ -10,7 +10,7 @@ import numpy as np
 from gossamer.common.buffers import Data
 from gossamer.gossip.merge.messages import Contribution, MergeRecord, SignedContribution
 from gossamer.gossip.merge.rules.blob_sizes import Precision
-from gossamer.gossip.merge.rules.record import MergeRound, has_sums, owners_in
+from gossamer.gossip.merge.rules.record import MergeRound, has_sums, owners_of
 from gossamer.gossip.messages import BlobRef
 from gossamer.netsim.checkers.base import BaseChecker, MachineView, ReportFailure, WorldView, short_hash
 from gossamer.netsim.checkers.contributions import (
@@ -186,7 +186,7 @@ class ExactAverage(BaseChecker):
             self._rules.shape(partitions, self.world.scale),
             before or MergeRound(record.run, record.parent, 0, 0, (), 0),
         )
-        summed_by = owners_in(round_, record.contributors, shape)
+        summed_by = owners_of(record, round_, shape)
         new = newcomers_among(self.world.spec, names, before)
         for partition, result in enumerate(record.results):
             # Honest members cannot refute a sum that only Byzantine members computed.

@@ -21,6 +21,8 @@ from gossamer.gossip.merge.messages import (
     CommittedRecord,
     Contribution,
     MergeAccept,
+    MergePlan,
+    MergeResults,
     PartitionResult,
     SignedContribution,
     WrongSum,
@@ -153,13 +155,15 @@ def lying_owner(accomplices: Collection[str] | None = None) -> Corrupt:
     """Sign wrong sums: always or, with ``accomplices``, only where no honest member computes the same sum."""
 
     def corrupt(node: WeightsNode) -> None:
-        planned: list[SignedContribution] = []
+        plans: list[MergePlan] = []
 
-        def note_plan(
-            honest: Callable[[list[SignedContribution]], None], contributors: list[SignedContribution]
-        ) -> None:
-            planned[:] = contributors
-            honest(contributors)
+        async def sum_planned(
+            honest: Callable[[MergeRound, MergePlan], Awaitable[MergeResults]],
+            round_: MergeRound,
+            plan: MergePlan,
+        ) -> MergeResults:
+            plans[:] = [plan]
+            return await honest(round_, plan)
 
         async def sum_partition(
             honest: Callable[..., Awaitable[PartitionResult]],
@@ -170,12 +174,18 @@ def lying_owner(accomplices: Collection[str] | None = None) -> Corrupt:
         ) -> PartitionResult:
             result, shape = await honest(parent, partition, inputs, trust), node.mode.merge_host.shape
             round_ = node.mode.merger.chain.current_round
-            owners = owners_in(round_, planned, shape).get(partition, []) if planned else []
+            owners = [
+                owner
+                for plan in plans
+                for owner in owners_in(round_, plan.contributors, shape, plan.assistants or ()).get(
+                    partition, []
+                )
+            ]
             is_unobserved = accomplices is None or set(owners) <= set(accomplices)
             return await _reversed_sum(node, parent, result) if is_unobserved else result
 
         _accept_anything(node)
-        override(node.mode.merger.step.note_plan, note_plan)
+        override(node.mode.merger.step.sum, sum_planned)
         override(node.mode.merge_host.sums.sum_partition, sum_partition)
 
     return corrupt
@@ -206,6 +216,7 @@ def dropping_proposer(accomplices: Collection[str] = ()) -> Corrupt:
         def plan(
             honest: Callable[[list[SignedContribution]], list[ProposerEffect]],
             contributors: list[SignedContribution],
+            *_: object,
         ) -> list[ProposerEffect]:
             allies = {node.contact.local, *accomplices}
             others = [entry for entry in contributors if entry.peer not in allies][: len(allies) - 1]

@@ -50,7 +50,7 @@ EXPLAINED = """
     Ballot Contribution SignedContribution ContributionClaim RosterEntry SumsSignature Standing Review
     MemberWork BranchHead Combination MergeRecord Acknowledgement AcknowledgementClaim CommittedRecord
     MergeCall AcceptedRecord MergeOffer Outbid Elsewhere SumsClaim MergeAccept MergeOutlook MergeCommit
-    MergeResults RecordNotHeld WrongSum HoldInputs AwaitUpdate Rejoin
+    MergeResults RecordNotHeld WrongSum HoldInputs WantSeeder Seeder AwaitUpdate Rejoin
     FirstBatch NextBatch FirstBatchClaim NextBatchClaim Push Quiet Loud Compare
 """.split()  # noqa: SIM905
 """The messages that the page's text explains, so that the tables need not repeat their meaning."""

@@ -5,11 +5,13 @@ member that fetches the inputs and recomputes it. Each such member blocks the ow
 
 The proposer finds a wrong sum when the owners disagree. In case all owners of a partition collude, an acceptor
 recomputes a sum that does not resemble its own input, and members recompute random partitions of committed merges.
+Before a voter accepts sums that only assistants have computed, it recomputes a random sample of them.
 """
 
 from __future__ import annotations
 
 import contextlib
+import math
 import statistics
 from collections.abc import Awaitable, Callable
 
@@ -21,8 +23,10 @@ from gossamer.gossip.merge.context import MergeContext
 from gossamer.gossip.merge.messages import MergeRecord, MergeReply, WrongSum
 from gossamer.gossip.merge.rules.record import (
     MergeRound,
+    assistants_of,
     check_contributions,
     check_sums,
+    owners_of,
     require,
     signed_sums,
 )
@@ -33,6 +37,8 @@ AUDITED_SHARE, AUDITS_PER_PARTITION = 1 / 4, 1 / 4
 """The probability that a contributor recomputes one partition of a merge, and the most audits that a partition gets on
 average. Each fetches an input from every member, so without that limit they would dominate a large swarm's traffic.
 """
+ASSISTED_SAMPLE_SHARE = 1 / 8
+"""The share of the assistants' partitions that the voters recompute. Each takes its part, and at least one."""
 WAITING_MAX = 16
 """Limit on the evidence that waits for verification."""
 WAITING_PER_PEER_MAX = 4
@@ -56,6 +62,8 @@ class SumAuditor:
         self._accusers: list[PeerId] = []
         """The sender of each piece of evidence that waits or is being verified."""
         self._received_in, self._received = trio.open_memory_channel[tuple[PeerId, WrongSum]](WAITING_MAX)
+        self._checked: MergeRecord | None = None
+        """The last record whose assistants this node has checked."""
         self._audits_in, self._audits = trio.open_memory_channel[list[WrongSum]](0)
 
     async def run(self) -> None:
@@ -104,11 +112,47 @@ class SumAuditor:
 
     async def doubts(self, record: MergeRecord, round_: MergeRound) -> bool:
         """Return whether a proposed sum looks wrong, and recomputing it does not show that it is right."""
+        if await self.assisted_faults(record, round_):
+            return True
         for partition, update, own in self._comparable(record):
             claims = self._claims(record, round_, partition)
             if claims and not await self._judge.is_plausible(partition, update, own):
                 return await self._audit(claims) is not False
         return False
+
+    async def assisted_faults(self, record: MergeRecord, round_: MergeRound) -> dict[int, bool | None]:
+        """As a voter, return any partition of assistants whose sum is wrong (True) or cannot be checked (None)."""
+        if not assistants_of(record) or self._swarm.local not in round_.members or self._checked == record:
+            return {}
+        for partition in await self._assisted_to_check(record, round_):
+            claims = self._claims(record, round_, partition)
+            if (is_wrong := await self._audit(claims)) is not True:
+                await self._judge.release_inputs(_inputs_of(claims[0]), are_evidence=False)
+            if is_wrong is not False:
+                return {partition: is_wrong}
+        self._checked = record
+        return {}
+
+    async def _assisted_to_check(self, record: MergeRecord, round_: MergeRound) -> list[int]:
+        """Return the partitions that leave a voter out or do not resemble this node's input, and a random sample."""
+        assert record.review
+        owners = owners_of(record, round_, self._shape)
+        assisted = [at for at in record.moved if round_.members.isdisjoint(owners[at])]
+        own = next(
+            (each for each in record.contributors if each.peer == self._swarm.local and each.weight > 1), None
+        )
+        suspect = []
+        for partition in assisted:
+            index = record.moved.index(partition)
+            verdict = record.review.verdicts[index]
+            left_out = {record.contributors[each].peer for each in verdict.too_long + verdict.opposed}
+            if not left_out.isdisjoint(round_.members) or (
+                own
+                and not await self._judge.is_plausible(partition, record.updates[index], own.inputs[index])
+            ):
+                suspect.append(partition)
+        count = math.ceil(ASSISTED_SAMPLE_SHARE * len(assisted) / len(round_.members))
+        return list(dict.fromkeys([*suspect, *self._swarm.rng.sample(assisted, count)]))
 
     def _comparable(self, record: MergeRecord) -> list[tuple[int, BlobRef, BlobRef]]:
         """Return (partition, update, own input) for each sum in which this node's input has a typical weight."""

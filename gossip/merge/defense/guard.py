@@ -83,6 +83,10 @@ class Guard:
         """
         yield
 
+    async def check_assisted(self, record: MergeRecord, round_: MergeRound) -> dict[int, str | None]:
+        """Check the sums that no voter has computed. Return faults as ``Proposal.on_inspected`` takes them."""
+        return {}
+
     def on_invalid_request(self, peer: PeerId) -> None: ...
 
     def on_forged_record(self, proposer: PeerId, height: int, refused: RecordRefused) -> None:
@@ -147,6 +151,10 @@ class RobustGuard(Guard):
 
     def holds(self, rollback: RollBack) -> bool:
         return results_digest(self.kept_results(rollback.height)) == rollback.results
+
+    async def check_assisted(self, record: MergeRecord, round_: MergeRound) -> dict[int, str | None]:
+        faults = await self.auditor.assisted_faults(record, round_)
+        return {partition: "equivocation" if is_wrong else None for partition, is_wrong in faults.items()}
 
     def on_invalid_request(self, peer: PeerId) -> None:
         self._objected(peer)

@@ -72,6 +72,14 @@ class PublishEvidence:
 
 
 @dataclass(frozen=True, slots=True)
+class AssistantsFailed:
+    """The plan is repeated without assistants. ``peers`` are those at fault, as far as that is known."""
+
+    peers: frozenset[PeerId]
+    has_lied: bool = False
+
+
+@dataclass(frozen=True, slots=True)
 class RoundDecided:
     committed: CommittedRecord
 
@@ -94,6 +102,7 @@ ProposerEffect = (
     | InspectResults
     | ReportPeer
     | PublishEvidence
+    | AssistantsFailed
     | RoundDecided
     | AttemptFailed
 )

@@ -35,7 +35,9 @@ from gossamer.gossip.merge.messages import (
     SignedContribution,
     SumsSignature,
 )
+from gossamer.gossip.merge.paxos.assistants import choose_assistants
 from gossamer.gossip.merge.paxos.effects import (
+    AssistantsFailed,
     AttemptFailed,
     AwaitStragglers,
     InspectResults,
@@ -146,6 +148,8 @@ class Liveness:
     """A sole voter briefly waits for one of these to store the results, or they would disappear with that voter."""
     behind: Collection[PeerId] = ()
     """The members that are catching up. Their downloads may delay even a refusal, so only a quorum waits for them."""
+    suspended: Collection[PeerId] | None = None
+    """The newcomers that may not be assistants, or None if none may."""
 
 
 class Proposal:
@@ -178,6 +182,7 @@ class Proposal:
         self._alive = frozenset(liveness.alive)
         self._expected = self._alive.difference(liveness.behind)
         self._slow = frozenset(liveness.slow)
+        self._suspended = liveness.suspended
         self._witnesses = frozenset(liveness.witnesses)
         self._absent = sorted(liveness.absent)
         self._shape = shape
@@ -266,8 +271,9 @@ class Proposal:
         if not self._shape.rules.robust:
             return [*reports, *self._propose_sums(sums)]
         # A record needs the signatures of all its owners, so the plan is repeated without those that erred.
-        honest = sums.without({owner for owner, _ in sums.wrong_sums()})
-        return [*reports, *map(PublishEvidence, sums.evidence()), *self._plan(honest)]
+        liars = {owner for owner, _ in sums.wrong_sums()}
+        again = self._plan_unassisted(sums, sums.without(liars), liars, has_lied=True)
+        return [*reports, *map(PublishEvidence, sums.evidence()), *again]
 
     def on_inspected(self, record: MergeRecord, faults: Mapping[int, str | None]) -> list[ProposerEffect]:
         """Handle the validation of the results of ``record``.
@@ -282,14 +288,16 @@ class Proposal:
         if not faults:
             return self._propose(record, holders=[])
         dropped: set[PeerId] = set()
+        failed: set[PeerId] = set()
         reports: list[ProposerEffect] = []
         for partition, code in sorted(faults.items()):
             authors = sums.authors(partition)
-            dropped.update(authors)
+            failed.update(authors)
+            dropped.update(peer for peer in authors if code is not None or peer not in sums.assistants)
             if code is not None:
                 what = f"an invalid sum for partition {partition}"
                 reports += [ReportPeer(peer, code, what) for peer in authors]
-        return [*reports, *self._plan(sums.without(dropped))]
+        return [*reports, *self._plan_unassisted(sums, sums.without(dropped), failed, has_lied=bool(reports))]
 
     # --- calling ----------------------------------------------------------------------------------------------
 
@@ -338,7 +346,7 @@ class Proposal:
             return self._propose(replace(record, decisions=self._decisions.entries or UNSET), holders=[])
         offers = [self._offers[peer] for peer in sorted(self._offers)]
         if self._restore is None or not offers:
-            return self._plan(offers)
+            return self._plan(offers, self._assistants_among(offers))
         record = self._new_record(offers, self._restore.results, updates=[])
         review = next_review(
             self.round,
@@ -354,7 +362,27 @@ class Proposal:
 
     # --- planning ---------------------------------------------------------------------------------------------
 
-    def _plan(self, contributors: list[SignedContribution]) -> list[ProposerEffect]:
+    def _assistants_among(self, offers: Sequence[SignedContribution]) -> list[PeerId]:
+        """The proposer needs an update of its own to judge their sums. The final merge waits for every owner."""
+        has_trained = any(each.peer == self._signer.peer and each.weight > 1 for each in offers)
+        if self._suspended is None or not has_trained or self._shape.rules.is_last_point(self._point):
+            return []
+        return choose_assistants(self.round, offers, self._shape, self._suspended)
+
+    def _plan_unassisted(
+        self,
+        failed: PlanSums,
+        contributors: list[SignedContribution],
+        at_fault: set[PeerId],
+        *,
+        has_lied: bool = False,
+    ) -> list[ProposerEffect]:
+        assistants = frozenset(at_fault.intersection(failed.assistants))
+        return [*([AssistantsFailed(assistants, has_lied)] if assistants else []), *self._plan(contributors)]
+
+    def _plan(
+        self, contributors: list[SignedContribution], assistants: Sequence[PeerId] = ()
+    ) -> list[ProposerEffect]:
         if not contributors and self._sums is not None:
             return self._fail(
                 "every contribution was refused or did not arrive, as when the learning rate is far too high"
@@ -363,7 +391,9 @@ class Proposal:
             return self._fail("no member's weights were available", is_routine=True)
         self._phase = "planning"
         self._stage += 1
-        self._sums = PlanSums(contributors, round_=self.round, moved=self._moved, shape=self._shape)
+        self._sums = PlanSums(
+            contributors, round_=self.round, moved=self._moved, shape=self._shape, assistants=assistants
+        )
         self._awaited = self._sums.owners()
         self._has_most_sums = False
         wait_s = self._timeouts.transfer_s_max
@@ -372,6 +402,7 @@ class Proposal:
             ballot=self._ballot,
             contributors=contributors,
             timeout_s=OWNER_MARGIN * wait_s,
+            assistants=[*assistants] or UNSET,
         )
         return [*self._ask(sorted(self._awaited), plan), StartTimer(self._stage, wait_s)]
 
@@ -384,14 +415,17 @@ class Proposal:
     def _plan_progress(self, sums: PlanSums) -> list[ProposerEffect]:
         if not self._awaited:
             return self._end_plan(sums)
-        if self._has_most_sums or sums.reports <= len(self._awaited):
+        if self._has_most_sums or not sums.has_most_reports(self._awaited):
             return []
         self._has_most_sums = True
         return [AwaitStragglers(self._stage, tuple(sorted(self._awaited)), input_bytes(sums.contributors))]
 
     def _end_plan(self, sums: PlanSums) -> list[ProposerEffect]:
         if not sums.is_complete():
-            return self._plan(sums.next_contributors())
+            contributors = sums.next_contributors()
+            if failed := sums.failed_assistants():
+                return self._plan_unassisted(sums, contributors, failed)
+            return self._plan(contributors, self._assistants_among(contributors) if sums.assistants else ())
         if disputed := sums.disputed():
             self._stage += 1
             return [RecomputeSum(partition, tuple(sums.contributors)) for partition in disputed]
@@ -437,6 +471,7 @@ class Proposal:
                 record.roster,
                 verdicts=verdicts,
                 signatures=sums.signatures(),
+                assistants=sums.assistants,
                 rotation=self._shape.rules.agreed_rotation,
             )
             record = replace(record, review=review)

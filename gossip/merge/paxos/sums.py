@@ -7,7 +7,7 @@ one list of contributors are useless for another.
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterable, Sequence
+from collections.abc import Collection, Iterable, Sequence
 
 from msgspec import UnsetType
 
@@ -33,12 +33,14 @@ class PlanSums:
         round_: MergeRound,
         moved: Sequence[int],
         shape: MergeShape,
+        assistants: Sequence[PeerId] = (),
     ) -> None:
+        self.assistants = list(assistants)
         self.contributors = list(contributors)
         self._shape = shape
         self._first = round_.is_genesis
         self._parent = round_.parent
-        self._owners = owners_in(round_, contributors, shape)
+        self._owners = owners_in(round_, contributors, shape, assistants)
         self._sums: dict[int, dict[PeerId, PartitionResult]] = {partition: {} for partition in moved}
         self._missing: set[tuple[PeerId, PeerId]] = set()
         """Pairs (owner, contributor) in which the owner could not fetch or use the contributor's inputs."""
@@ -48,9 +50,9 @@ class PlanSums:
     def owners(self) -> set[PeerId]:
         return {owner for peers in self._owners.values() for owner in peers}
 
-    @property
-    def reports(self) -> int:
-        return len(self._reports)
+    def has_most_reports(self, awaited: Collection[PeerId]) -> bool:
+        """Assistants do not count, because they may be a crowd that stalls."""
+        return len(self._reports.keys() - self.assistants) > len(set(awaited).difference(self.assistants))
 
     def add_report(self, owner: PeerId, results: MergeResults) -> None:
         """Add the report of ``owner``. Raises RecordRefused if it does not match the plan."""
@@ -150,21 +152,33 @@ class PlanSums:
         result = next(result for result in self.results() if result.partition == partition)
         return sorted(peer for peer, reported in self._sums[partition].items() if reported == result)
 
+    def failed_assistants(self) -> set[PeerId]:
+        """Return the assistants that lack a sum, unless only for want of the inputs of members that are dropped."""
+        dropped = self._dropped()
+        excused = {reporter for reporter, missing in self._missing if missing in dropped}
+        return self._without_sums().intersection(self.assistants) - excused - dropped
+
+    def _without_sums(self) -> set[PeerId]:
+        return {owner for at, peers in self._owners.items() for owner in peers if owner not in self._sums[at]}
+
     def next_contributors(self) -> list[SignedContribution]:
-        """Return the contributors for the next plan after an incomplete one. There are always strictly fewer."""
+        """Return the contributors for the next plan after an incomplete one. Unless an assistant has failed, there are
+        strictly fewer.
+        """
+        return self.without(self._dropped())
+
+    def _dropped(self) -> set[PeerId]:
+        """No member is dropped on the word of an assistant, nor for failing as one."""
         reporters = {reporter for reporter, _ in self._missing}
         # An owner that sent neither a sum nor a complaint about an input did not answer.
-        silent = {
-            owner
-            for partition, peers in self._owners.items()
-            for owner in peers
-            if owner not in self._sums[partition] and owner not in reporters
+        silent = self._without_sums().difference(reporters, self.assistants)
+        complaints = {
+            edge for edge in self._missing if silent.isdisjoint(edge) and edge[0] not in self.assistants
         }
-        complaints = {edge for edge in self._missing if silent.isdisjoint(edge)}
         dropped = vertex_cover(complaints)
         if self._shape.rules.checks_sums:
             dropped |= self._doubtful_reporters(complaints, dropped)
-        return self.without(silent | dropped)
+        return silent | dropped
 
     def _doubtful_reporters(
         self, complaints: set[tuple[PeerId, PeerId]], dropped: set[PeerId]
@@ -176,7 +190,7 @@ class PlanSums:
         doubtful: set[PeerId] = set()
         for peer in sorted(dropped):
             reporters = {reporter for reporter, missing in complaints if missing == peer}
-            if 2 * len(reporters) <= len(self.owners() - {peer}):
+            if 2 * len(reporters) <= len(self.owners() - {peer, *self.assistants}):
                 doubtful.update(sorted(reporters - dropped - doubtful)[:1])
         return doubtful
 

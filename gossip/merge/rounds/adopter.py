@@ -14,8 +14,9 @@ from gossamer.gossip.merge.paxos.proposer_rotation import ProposerRotation
 from gossamer.gossip.merge.rounds.combiner import Combiner
 from gossamer.gossip.merge.rounds.outer_step import OuterStep
 from gossamer.gossip.merge.rules.blob_sizes import MergeShape
-from gossamer.gossip.merge.rules.record import record_hash
+from gossamer.gossip.merge.rules.record import assistants_of, record_hash
 from gossamer.gossip.merge.timeouts import download_timeout_s
+from gossamer.gossip.merge.transfer.seeding import Seeding
 from gossamer.gossip.merge.transfer.sources import BlobSources
 from gossamer.gossip.merge.transfer.state_download import StateDownload
 from gossamer.gossip.messages import BlobRef
@@ -50,6 +51,7 @@ class Adopter:
         step: OuterStep,
         combiner: Combiner,
         sources: BlobSources,
+        seeding: Seeding,
         rotation: ProposerRotation,
         changed: ChangeNotifier,
         failed: Callable[[bytes], Awaitable[None]],
@@ -74,6 +76,7 @@ class Adopter:
             shape=context.shape,
             store=context.host.downloaded,
             sources=sources,
+            seeding=seeding,
             updates_retained=self._replayed_max,
         )
         self._is_download_running = False
@@ -244,5 +247,7 @@ class Adopter:
                     nursery.start_soon(self._prefetch, committed)
 
     async def _prefetch(self, committed: CommittedRecord) -> None:
-        holders = [PeerId(acknowledgement.peer) for acknowledgement in committed.acknowledgements]
-        await self._all_reduce.prefetch_updates(committed.record, holders, self._swarm.limits.chunk_timeout_s)
+        record = committed.record
+        signers = [PeerId(acknowledgement.peer) for acknowledgement in committed.acknowledgements]
+        holders = [*signers, *map(PeerId, assistants_of(record))]
+        await self._all_reduce.prefetch_updates(record, holders, self._swarm.limits.chunk_timeout_s)

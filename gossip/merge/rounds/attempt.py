@@ -23,7 +23,9 @@ from gossamer.gossip.merge.messages import (
     MergeReply,
     WrongParent,
 )
+from gossamer.gossip.merge.paxos.assistants import AssistantRecord
 from gossamer.gossip.merge.paxos.effects import (
+    AssistantsFailed,
     AttemptFailed,
     AwaitStragglers,
     InspectResults,
@@ -36,8 +38,12 @@ from gossamer.gossip.merge.paxos.effects import (
     StartTimer,
 )
 from gossamer.gossip.merge.paxos.proposer import OWNER_MARGIN, Proposal
+from gossamer.gossip.merge.rules.record import assistants_of, input_bytes
 from gossamer.gossip.merge.transfer.sources import BlobSources
 from gossamer.p2p.transport import PeerId
+
+ASSISTED_PATIENCE = 2
+"""Assistants get this multiple of the usual time to send their sums."""
 
 EventSender = trio.MemorySendChannel[Callable[[], list[ProposerEffect]]]
 
@@ -65,6 +71,7 @@ class AttemptRunner:
         self._heads_changed = heads_changed
         self._non_voters = context.non_voters
         self._asked: dict[PeerId, SendRequest] = {}
+        self.assistants = AssistantRecord()
         self.refusals: dict[PeerId, str] = {}
         """The codes with which members refused the latest attempt."""
 
@@ -97,6 +104,11 @@ class AttemptRunner:
                             self._swarm.report(effect.peer, effect.code, effect.what)
                         case PublishEvidence():
                             self._guard.accuse(effect.evidence)
+                        case AssistantsFailed(peers, has_lied):
+                            now_s = trio.current_time()
+                            self.assistants.failed(
+                                peers, wasted_s=now_s - stage_began_s, has_lied=has_lied, now_s=now_s
+                            )
                         case RoundDecided() | AttemptFailed():
                             nursery.cancel_scope.cancel()
                             return effect
@@ -154,9 +166,14 @@ class AttemptRunner:
         await events.send(partial(proposal.on_recomputed, effect.partition, result))
 
     async def _inspect(self, proposal: Proposal, effect: InspectResults, events: EventSender) -> None:
-        faults = await self._all_reduce.inspect(effect.record, self._timeouts.transfer_s_max)
+        record, timeout_s = effect.record, self._timeouts.transfer_s_max
+        if assistants_of(record):  # They may be most of the owners, so no majority shows that they are late.
+            timeout_s = min(
+                timeout_s, ASSISTED_PATIENCE * self._timeouts.usual_s(input_bytes(record.contributors))
+            )
+        faults = await self._all_reduce.inspect(record, timeout_s)
         codes = {
             partition: error.code if isinstance(error, ResultRefused) else None
             for partition, error in faults.items()
-        }
+        } or await self._guard.check_assisted(record, proposal.round)
         await events.send(partial(proposal.on_inspected, effect.record, codes))

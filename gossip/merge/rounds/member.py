@@ -43,6 +43,7 @@ from gossamer.gossip.merge.messages import (
     Rejoin,
     WantOffer,
     WantRecord,
+    WantSeeder,
     WrongParent,
     WrongSum,
 )
@@ -54,6 +55,7 @@ from gossamer.gossip.merge.rules.record import (
     MergeRound,
     RecordRefused,
     can_decide,
+    check_assistants,
     check_contributions,
     electorate,
     record_hash,
@@ -206,6 +208,8 @@ class MergeMember:
                 case HoldInputs() if self._shape.has_handovers and peer in self._swarm.alive():
                     await self._held.hold(peer, request.inputs)
                     return Ack()
+                case WantSeeder() if self._shape.rules.has_seeders:
+                    return self._seeding.assign(peer, request)
                 case AwaitUpdate() if self._shape.rules.has_seeders:
                     await self._seeding.wait_seeded(request.update)
                     return Ack()
@@ -309,6 +313,7 @@ class MergeMember:
         check_contributions(
             round_.run, round_.parent, request.contributors, own.moved, self._shape, self._signer
         )
+        check_assistants(request.assistants or (), round_, request.contributors, self._shape.rules)
         self._merger.heard(request.ballot)
         return await self._step.sum(round_, request)
 

@@ -65,7 +65,7 @@ class Offers:
             return None
         is_held = set(contribution.inputs).issubset(handover.inputs or ())
         holder = handover.holder if is_held else None
-        owns: bool | UnsetType = False if holder or self._is_poorly_connected() else UNSET
+        owns: bool | UnsetType = False if holder or self.is_poorly_connected() else UNSET
         return replace(contribution, owns=owns, holder=holder or UNSET)
 
     def merged(self, moved: Sequence[int]) -> None:
@@ -119,9 +119,8 @@ class Offers:
         is_slow = self._was_left_out or self._policy.handover_interval_s() > 0
         return is_slow and len(self._swarm.alive()) > 2 and bool(self._handover.candidates())
 
-    def _is_poorly_connected(self) -> bool:
+    def is_poorly_connected(self) -> bool:
         """Return whether this member is slow, or needs a relay for most of the others."""
         others = [peer for peer in self._swarm.alive() if peer != self._swarm.local]
         relayed = sum(self._swarm.transport.relay_of(peer) is not None for peer in others)
-        is_slow = self._swarm.local in self._policy.slow_members() or self._policy.is_slow_seeder()
-        return is_slow or 2 * relayed > len(others)
+        return self._policy.is_too_slow_to_serve() or 2 * relayed > len(others)

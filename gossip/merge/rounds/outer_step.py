@@ -58,6 +58,7 @@ class OuterStep:
         self._host = context.host
         self._departures = context.departures
         self._shape = context.shape
+        self._timeouts = context.timeouts
         self._merger = merger
         self._contribution_lock = trio.Lock()
         self._contributions: dict[bytes, dict[tuple[int, ...], SignedContribution]] = {}
@@ -77,7 +78,7 @@ class OuterStep:
             if not self.has_contributed and not await self._offers.takes_part(point, moved):
                 return None
             # A contribution must be based on the latest global weights.
-            with trio.move_on_after(ADOPTED_WAIT_S):
+            with trio.move_on_after(self._adoption_wait_s(round_)):
                 while self.adopted != self._chain.head:
                     await self._adoption.wait()
             offered = self._contributions.get(round_.parent, {})
@@ -91,6 +92,13 @@ class OuterStep:
                     self._contributions[round_.parent] = offered
                     self._all_reduce.offered(round_.parent, offered[moved])
             return offered.get(moved)
+
+    def _adoption_wait_s(self, round_: MergeRound) -> float:
+        """The voters merge at their own pace, so a newcomer may have the last merge while its batch still runs."""
+        is_newcomer = self._shape.rules.earns_vote and self._swarm.local not in round_.members
+        if is_newcomer and all(map(self._host.blobs.holds, round_.results)):
+            return max(ADOPTED_WAIT_S, self._timeouts.call_s() / 2)
+        return ADOPTED_WAIT_S
 
     async def sum(self, round_: MergeRound, plan: MergePlan) -> MergeResults:
         """2. Average the planned contributions in the partitions that this member owns."""

@@ -238,6 +238,7 @@ class ProposerTurns:
                 self._merger.participation.slow_members(),
                 self._standby.witnesses(),
                 self._attendance.behind(),
+                self._runner.assistants.suspended(trio.current_time()),
             ),
             shape=self._shape,
             timeouts=self._timeouts,

@@ -41,6 +41,7 @@ class Watchdog:
         self._rotation = rotation
         self._turns = turns
         self._step = step
+        self._blobs = context.host.blobs
         self._adopter = adopter
         self._host = context.host
         self._probed_s = math.inf
@@ -129,6 +130,10 @@ class Watchdog:
         if not self.is_overdue:
             return self._left_out_text(self._left_out) if self._left_out and not self._is_over() else ""
         height = self._chain.current_round.height
+        if self._step.adopted != self._chain.head and not all(
+            map(self._blobs.holds, self._adopter.downloading)
+        ):
+            return f"merge {height - 1} is overdue: this node has not received it yet. It continues by itself"
         if self._step.adopted != self._chain.head:
             return (
                 f"merge {height - 1} is overdue: this node has not applied it, so the others go on without it. Test its"

@@ -298,6 +298,7 @@ def next_review(
     by_steward: bool = False,
     repairs: int = 0,
     rotation: int = 1,
+    assistants: Sequence[str] = (),
 ) -> Review:
     """Return the review of a record. Restoring the parent only rejects this merge, unless a steward has decided it."""
     is_rollback = by_steward or 0 < restores < round_.height - 1
@@ -311,6 +312,7 @@ def next_review(
         rollback_height=round_.height if is_rollback else round_.rollback_height,
         restores=restores,
         repairs=max(round_.repairs, repairs) or UNSET,
+        assistants=list(assistants) or UNSET,
     )
 
 
@@ -346,7 +348,10 @@ def owners(
 
 
 def owners_in(
-    round_: MergeRound, contributors: Sequence[Contribution], shape: MergeShape
+    round_: MergeRound,
+    contributors: Sequence[Contribution],
+    shape: MergeShape,
+    assistants: Sequence[str] = (),
 ) -> dict[int, list[PeerId]]:
     """Map each partition that ``contributors`` cover to those of them that sum it in ``round_``.
 
@@ -359,7 +364,7 @@ def owners_in(
     partitions, and the other inputs need not be sent again.
     """
     rules, moved = shape.rules, contributors[0].moved
-    eligible = eligible_owners(round_, contributors, rules)
+    eligible = [*eligible_owners(round_, contributors, rules), *assistants]
     everyone = sorted(round_.members.union(eligible))
     salt = round_.parent
     if shape.closing and rules.replicas == 1 and len(everyone) <= FIXED_OWNERS_MAX:
@@ -371,8 +376,35 @@ def owners_in(
     return dict(zip(moved, owners(salt, eligible, len(moved), rules.replicas, usual), strict=True))
 
 
+def owners_of(record: MergeRecord, round_: MergeRound, shape: MergeShape) -> dict[int, list[PeerId]]:
+    """Return ``owners_in`` for a record that has sums."""
+    return owners_in(round_, record.contributors, shape, assistants_of(record))
+
+
+def assistants_of(record: MergeRecord) -> Sequence[str]:
+    return (record.review.assistants or ()) if record.review else ()
+
+
+def possible_assistants(
+    round_: MergeRound, contributors: Sequence[Contribution], rules: MergeRules
+) -> set[PeerId]:
+    """Return the newcomers that a proposer may add to the owners: those that have earned their full weight."""
+    if not (rules.checks_sums and any(each.peer in round_.members for each in contributors)):
+        return set()
+    proven = rules.weighting.proven(round_.standings) - round_.members
+    return {PeerId(each.peer) for each in contributors if each.peer in proven and each.owns is not False}
+
+
+def check_assistants(
+    assistants: Sequence[str], round_: MergeRound, contributors: Sequence[Contribution], rules: MergeRules
+) -> None:
+    check_ascending(assistants, "assistants")
+    are_possible = not assistants or possible_assistants(round_, contributors, rules).issuperset(assistants)
+    require(are_possible, "malformed", "an assistant that may not sum")
+
+
 def eligible_owners(round_: MergeRound, contributors: Sequence[Contribution], rules: MergeRules) -> list[str]:
-    """Return the contributors that may own partitions: not newcomers without a vote, nor members that decline.
+    """Return the contributors that own partitions unasked: not newcomers without a vote, nor members that decline.
 
     If sums are checked, at least half must remain. A few liars could otherwise own every partition between them.
     """
@@ -475,11 +507,12 @@ def signed_sums(
     require(
         len(review.verdicts) == len(record.moved), "malformed", "a record with too few or too many verdicts"
     )
-    owners_of = owners_in(round_, record.contributors, shape)
+    check_assistants(assistants_of(record), round_, record.contributors, shape.rules)
+    summed_by = owners_of(record, round_, shape)
     sums: defaultdict[str, list[PartitionResult]] = defaultdict(list)
     for partition, update, verdict in itertools.zip_longest(record.moved, record.updates, review.verdicts):
         blob = record.results[partition]
-        for owner in owners_of[partition]:
+        for owner in summed_by[partition]:
             sums[owner].append(
                 PartitionResult(partition=partition, blob=blob, update=update, verdict=verdict)
             )

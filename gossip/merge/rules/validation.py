@@ -118,6 +118,7 @@ def _check_review(
             record.roster,
             verdicts=review.verdicts,
             signatures=review.signatures,
+            assistants=review.assistants or (),
             rotation=shape.rules.agreed_rotation,
         )
     require(review == expected, "malformed", "a record with wrong standings")

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import contextlib
 import math
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Awaitable, Callable, Collection, Sequence
 from functools import partial
 from weakref import WeakValueDictionary
 
@@ -28,6 +28,7 @@ from gossamer.gossip.merge.rules.blob_sizes import MergeShape
 from gossamer.gossip.merge.rules.record import (
     MergeRound,
     RecordRefused,
+    assistants_of,
     has_sums,
     input_bytes,
     owners_in,
@@ -95,7 +96,7 @@ class AllReduce:
     async def sum_owned(self, plan: MergePlan) -> MergeResults:
         """Sum the partitions that this node owns under ``plan``. The caller has validated the plan."""
         self._sum_scope.cancel()  # A new plan supersedes the previous one.
-        owners_of = self._owners(plan.parent, plan.contributors)
+        owners_of = self._owners(plan.parent, plan.contributors, plan.assistants or ())
         owned = [partition for partition, peers in owners_of.items() if self._local in peers]
         reply = MergeResults(results=[], missing=[])
         with trio.CancelScope() as self._sum_scope:
@@ -123,8 +124,15 @@ class AllReduce:
         The inputs are fetched from ``holders``, or from where the owners got them.
         """
         inputs, trust = self._inputs(round_, partition, contributors)
-        for contribution, (_, ref, _) in zip(contributors, inputs, strict=True):
-            await self._sources.fetch(ref, [*holders, *_input_sources(contribution)], timeout_s)
+
+        async def fetch_one(index: int) -> None:
+            await self._sources.fetch(
+                inputs[index][1], [*holders, *_input_sources(contributors[index])], timeout_s
+            )
+
+        slots = trio.CapacityLimiter(INPUTS_AT_ONCE)
+        for error in (await run_transfers(range(len(inputs)), partial(_within, slots, fetch_one))).values():
+            raise error
         return await self._host.judge.recompute(partition, inputs, trust)
 
     async def obtain(
@@ -139,7 +147,11 @@ class AllReduce:
 
         A result is many times larger than its update, so it replaces that only if the holders ``may_lack_updates``.
         """
-        owners_of = self._owners(record.parent, record.contributors) if has_sums(record) else {}
+        owners_of = (
+            self._owners(record.parent, record.contributors, assistants_of(record))
+            if has_sums(record)
+            else {}
+        )
 
         async def obtain_one(partition: int) -> None:
             sources = [*owners_of.get(partition, []), *holders]
@@ -175,6 +187,7 @@ class AllReduce:
 
         async def fetch_one(partition: int, update: BlobRef) -> None:
             async with self._result_locks.setdefault(record.results[partition], trio.Lock()):
+                await self._seeding.fetch(record, partition, update)
                 with contextlib.suppress(GossamerError):
                     await self._sources.fetch(update, holders, timeout_s)
 
@@ -228,7 +241,7 @@ class AllReduce:
 
     async def _obtain_from_owners(self, record: MergeRecord, timeout_s: float) -> dict[int, GossamerError]:
         """Bring the new results into the store, and return the error of each partition that failed or was late."""
-        owners_of = self._owners(record.parent, record.contributors)
+        owners_of = self._owners(record.parent, record.contributors, assistants_of(record))
         size = sum(ref.size for ref in self.blobs_to_fetch(record))
         remote = [partition for partition, peers in owners_of.items() if self._local not in peers]
 
@@ -253,13 +266,15 @@ class AllReduce:
         first = candidates[readers.index(self._local) % len(candidates)]
         return [first], [owner for owner in owners if owner != first]
 
-    def _owners(self, parent: bytes, contributors: Sequence[SignedContribution]) -> dict[int, list[PeerId]]:
+    def _owners(
+        self, parent: bytes, contributors: Sequence[SignedContribution], assistants: Sequence[str]
+    ) -> dict[int, list[PeerId]]:
         """Map each partition that ``contributors`` cover to the members that sum it.
 
         Without the parent's record this is a guess, which only affects whom a newcomer asks first for results.
         """
         round_ = self._round_after(parent) or MergeRound(b"", parent, 0, 0, (), 0)
-        return owners_in(round_, contributors, self._shape)
+        return owners_in(round_, contributors, self._shape, assistants)
 
     def _inputs(
         self, round_: MergeRound, partition: int, contributors: Sequence[SignedContribution]
@@ -401,6 +416,11 @@ class AllReduce:
             if isinstance(error, TooLate):
                 self._sources.note_straggler(_input_sources(others[peer])[0])
         return set(errors)
+
+
+async def _within(slots: trio.CapacityLimiter, transfer: Callable[[int], Awaitable[None]], key: int) -> None:
+    async with slots:
+        await transfer(key)
 
 
 def _input_sources(contribution: SignedContribution) -> list[PeerId]:

@@ -22,6 +22,7 @@ from gossamer.gossip.merge.messages import CommittedRecord, MergeRecord
 from gossamer.gossip.merge.rules.blob_sizes import MergeShape
 from gossamer.gossip.merge.rules.record import update_of
 from gossamer.gossip.merge.timeouts import download_timeout_s
+from gossamer.gossip.merge.transfer.seeding import Seeding
 from gossamer.gossip.merge.transfer.sources import BlobSources
 from gossamer.gossip.merge.transfer.stragglers import run_transfers
 from gossamer.gossip.messages import BlobRef
@@ -45,6 +46,7 @@ class StateDownload:
         shape: MergeShape,
         store: PartitionStore,
         sources: BlobSources,
+        seeding: Seeding,
         updates_retained: int,
     ) -> None:
         self._swarm = swarm
@@ -52,6 +54,7 @@ class StateDownload:
         self._shape = shape
         self._store = store
         self._sources = sources
+        self._seeding = seeding
         self._updates_retained = updates_retained
         self._advancing = [trio.Lock() for _ in range(shape.partitions)]
         self._unfinished: dict[int, BlobRef] = {}
@@ -111,6 +114,7 @@ class StateDownload:
         async with self._advancing[partition]:
             for before, record in pairwise(self._route(target, partition)):
                 if (update := update_of(record, partition)) is not None:
+                    await self._seeding.fetch(record, partition, update)
                     await self._fetch(update)
                     await self._store.advance(partition, before, update, record.results[partition])
                     self._unfinished.pop(partition, None)

@@ -96,8 +96,8 @@ class ClosingMerges:
     def handover_interval_s(self) -> float:
         return self._pace.handover_interval_s()
 
-    def is_slow_seeder(self) -> bool:
-        return self._pace.is_slow_seeder()
+    def is_too_slow_to_serve(self) -> bool:
+        return self._pace.is_too_slow_to_serve()
 
     def precision(self, point: int) -> Precision:
         shape = self._host.shape

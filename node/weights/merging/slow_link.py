@@ -11,7 +11,7 @@ import structlog
 import trio
 
 from gossamer.common.formatting import format_bytes
-from gossamer.gossip.membership.states import BEHIND
+from gossamer.gossip.membership.states import BEHIND, is_paused
 from gossamer.gossip.membership.swarm import Swarm
 from gossamer.gossip.merge.merger import Merger
 from gossamer.node.weights.merging.host import NodeMergeHost
@@ -94,8 +94,12 @@ class SlowLink:
         return size * (last.height - first.height - 1) / (last.at_s - first.at_s)
 
     def _readers(self) -> int:
-        """Members that join together share the holders' uplinks, which is no fault of their own links."""
+        """Members that lag together share the holders' uplinks, which is no fault of their own links."""
+        recent = list(self._merger.chain.records())[-self._host.shape.rotation :]
+        following = {each.peer for committed in recent for each in committed.record.contributors}
         members = self._swarm.members.members(trio.current_time())
         return 1 + sum(
-            each.state in ("alive", "suspect") and each.heartbeat.state == BEHIND for each in members
+            each.state in ("alive", "suspect")
+            and (each.heartbeat.state == BEHIND or not (each.peer in following or is_paused(each.heartbeat)))
+            for each in members
         )

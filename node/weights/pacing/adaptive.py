@@ -13,6 +13,7 @@ from __future__ import annotations
 import bisect
 import dataclasses
 import math
+import statistics
 from collections.abc import Callable, Iterator
 
 import trio
@@ -20,11 +21,12 @@ from msgspec import UNSET
 from msgspec.structs import replace
 
 from gossamer.gossip.membership.messages import MERGE_INTERVAL_S_MAX, Heartbeat, MergePace
-from gossamer.gossip.membership.states import BEHIND
+from gossamer.gossip.membership.states import BEHIND, is_paused
 from gossamer.gossip.merge.history.chain import MergeChain
 from gossamer.gossip.merge.history.compliance import CLOCK_SLACK_S
 from gossamer.gossip.merge.merger import Merger
 from gossamer.gossip.merge.rules.blob_sizes import MergeShape, Precision
+from gossamer.gossip.merge.rules.record import assistants_of
 from gossamer.node.mode import Mode
 from gossamer.node.node import Node
 from gossamer.node.progress.data_sharing import readings_of
@@ -37,6 +39,7 @@ from gossamer.node.weights.pacing.epoch_limit import EpochLimit
 from gossamer.node.weights.pacing.intervals import (
     SLOW_FACTOR,
     SLOW_S_MIN,
+    STEPS_PER_MERGE,
     Interval,
     MemberPace,
     MergeTraffic,
@@ -220,7 +223,7 @@ class AdaptivePace:
                 Interval(self._run_budget.requested_s, "run_budget"),
             ),
         )
-        if uplinks.seeded_share(self._shape) and self._contact.members.is_established(self._contact.local):
+        if uplinks.seeded_readers(self._shape) and self._contact.members.is_established(self._contact.local):
             # Its own traffic is then too little to distinguish slow newcomers from ordinary ones.
             return max(own, Interval(min(uplinks.cycle_s(self._shape), MERGE_INTERVAL_S_MAX), "uplink"))
         return own
@@ -242,7 +245,12 @@ class AdaptivePace:
         return Uplinks(
             [rate for peer, rate in rates.items() if rate and is_voter(peer)],
             [rate for peer, rate in rates.items() if not is_voter(peer)],
+            self._assistants(),
         )
+
+    def _assistants(self) -> int:
+        head = self._chain.head_record if self._chain else None
+        return len(assistants_of(head.record)) if head else 0
 
     def _advertised_paces(self) -> Iterator[tuple[PeerId, MergePace]]:
         """Yield the paces of the other live members, including those whose progress does not count."""
@@ -254,15 +262,15 @@ class AdaptivePace:
         """Return a voter's traffic as one of the real owners, and an even share for a newcomer without a vote."""
         if not self._contact.members.is_established(self._contact.local):
             return MergeTraffic.of(self._shape, members=members)
-        seeded = uplinks.seeded_share(self._shape) * (len(uplinks.newcomers) - 1) if uplinks else 0.0
+        seeded = uplinks.seeded_readers(self._shape) if uplinks else 0.0
         return MergeTraffic.of(
             self._shape, members=members, owners=self._owners(members), seeded_readers=seeded
         )
 
     def _owners(self, members: int) -> int:
-        """Return the number of members that may own partitions, which excludes newcomers without a vote."""
+        """Return the number of members that may own partitions: the voters and their assistants."""
         voters = sum(map(self._contact.members.is_established, self._contact.swarm.alive()))
-        return max(1, min(voters, members) - self._slow_count)
+        return max(1, min(voters + self._assistants(), members) - self._slow_count)
 
     def _closing_bytes(self, members: int) -> float:
         if not (self._contact.allowances and self._shape.closing):
@@ -485,15 +493,37 @@ class AdaptivePace:
             peer for peer, pace in self._advertised_paces() if pace.interval_s > swarm.tolerated_s
         )
 
-    def is_slow_seeder(self) -> bool:
+    def is_too_slow_to_serve(self) -> bool:
+        """Long steps do not count against a newcomer. Slow cards are common, and their lines may be all there is."""
+        local = self._contact.local
+        if self._contact.members.is_established(local):
+            return local in self.slow_members()
         uplinks = self._uplinks()
-        is_newcomer = not self._contact.members.is_established(self._contact.local)
-        return is_newcomer and bool(uplinks.voters) and not uplinks.can_seed(self._uplink() or 0.0)
+        has_slow_uplink = bool(uplinks.voters) and not uplinks.can_seed(self._uplink() or 0.0)
+        return has_slow_uplink or self._own_interval().seconds > self.swarm().tolerated_s
 
     def slowest_step_s(self) -> float:
         members = self._members()
         slow = self._slow_among(members)
-        return max(member.step_s for peer, member in members.items() if peer not in slow)
+        slowest_s = max(member.step_s for peer, member in members.items() if peer not in slow)
+        return max(slowest_s, self._newcomers_step_s(members))
+
+    def _newcomers_step_s(self, counted: dict[PeerId, MemberPace]) -> float:
+        """Return their median step, as far as a voter with it would be waited for. An unknown one may be that long."""
+        if not self._shape.rules.has_seeders:
+            return 0.0
+        speeds = [
+            member.heartbeat.steps_per_s
+            for member in self._contact.members.members(trio.current_time())
+            if member.state == "alive" and member.peer not in counted and not is_paused(member.heartbeat)
+        ]
+        speed = statistics.median_low(speeds) if speeds else math.inf
+        tolerated_s = self._swarm_with(counted, self.shares.limit).tolerated_s
+        return (
+            min(1 / speed if speed else math.inf, tolerated_s / STEPS_PER_MERGE)
+            if tolerated_s < math.inf
+            else 0.0
+        )
 
     async def takes_part(self, point: int) -> bool:
         swarm, now_s = self.swarm(), trio.current_time()

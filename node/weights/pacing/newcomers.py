@@ -10,7 +10,10 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 
 from gossamer.gossip.merge.rules.blob_sizes import MergeShape
-from gossamer.gossip.merge.transfer.seeding import LOAD_FACTOR_MAX, is_seeded
+from gossamer.gossip.merge.transfer.seeding import is_seeded
+
+SEEDED_UPLOADS = 2.0
+"""With seeders, an update reaches everyone in about the time of this many uploads, and its owners make as many."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -19,6 +22,8 @@ class Uplinks:
 
     voters: Sequence[float]
     newcomers: Sequence[float]
+    assistants: int = 0
+    """The newcomers that have summed a part of the last merge."""
 
     @property
     def _typical(self) -> float:
@@ -26,27 +31,32 @@ class Uplinks:
         return statistics.median_high(self.voters)
 
     def can_seed(self, rate: float) -> bool:
-        """Return whether a seeder with this uplink and the most partitions is faster than the voters alone."""
-        return not rate or rate * len(self.newcomers) > LOAD_FACTOR_MAX * sum(self.voters)
+        """Return whether newcomers with this uplink are faster than the voters alone."""
+        return not rate or rate * len(self.newcomers) > SEEDED_UPLOADS * sum(self.voters)
 
-    def seeded_share(self, shape: MergeShape) -> float:
-        """Return the share of the partitions that is expected to have a seeder."""
-        if not is_seeded(shape, shape.merge_bytes, voters=len(self.voters), newcomers=len(self.newcomers)):
-            return 0.0
-        return min(1.0, LOAD_FACTOR_MAX * sum(map(self.can_seed, self.newcomers)) / len(self.newcomers))
+    def seeded_readers(self, shape: MergeShape) -> float:
+        """Return the number of members that get an update from a seeder."""
+        readers = len(self.newcomers) - self.assistants
+        has_seeders = is_seeded(
+            shape, shape.merge_bytes, owners=len(self.voters) + self.assistants, readers=readers
+        )
+        return max(0.0, readers - SEEDED_UPLOADS) if has_seeders and self._seeder_rates() else 0.0
+
+    def _seeder_rates(self) -> list[float]:
+        return [rate or self._typical for rate in self.newcomers if self.can_seed(rate)]
 
     def spread_s(self, shape: MergeShape) -> float:
-        """Return how long the newcomers need to get an update. Their reports cannot more than double it."""
+        """Return how long the newcomers need to get an update. At most, the owners send every copy."""
         if not (self.voters and self.newcomers):
             return 0.0
-        size, count, share = shape.merge_bytes, len(self.newcomers), self.seeded_share(shape)
-        from_voters_s = (share + (1 - share) * count) * size / sum(self.voters)
-        if not share:
-            return from_voters_s
-        seeders = [rate or self._typical for rate in self.newcomers if self.can_seed(rate)]
-        return from_voters_s + share * count * size / min(len(seeders), len(shape.shards[0])) / min(seeders)
+        total = len(self.newcomers) * shape.merge_bytes
+        direct_s = total / (sum(self.voters) + self.assistants * self._typical)
+        if not self.seeded_readers(shape):
+            return direct_s
+        from_owners_s = SEEDED_UPLOADS * shape.merge_bytes / sum(self.voters)
+        return min(direct_s, from_owners_s + total / sum(self._seeder_rates()))
 
     def cycle_s(self, shape: MergeShape) -> float:
         """Return ``spread_s`` plus the time for a newcomer's next input, if its uplink is like the voters'."""
-        copies = min(shape.rules.replicas, len(self.voters))
+        copies = min(shape.rules.replicas, len(self.voters) + self.assistants)
         return self.spread_s(shape) + copies * shape.merge_bytes / self._typical

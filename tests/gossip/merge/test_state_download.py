@@ -1,6 +1,7 @@
 """A download of the state survives merges, failures and restarts, with holders that keep only the newest results."""
 
 from types import SimpleNamespace
+from unittest.mock import AsyncMock
 
 import pytest
 import trio
@@ -81,7 +82,13 @@ class Run:
     def download(self, local="a", alive=("a", "founder")):
         swarm = SimpleNamespace(local=local, alive=lambda: alive, limits=DEFAULT_LIMITS)
         return StateDownload(
-            swarm, chain=self, shape=SHAPE, store=self, sources=self, updates_retained=RETAINED
+            swarm,
+            chain=self,
+            shape=SHAPE,
+            store=self,
+            sources=self,
+            seeding=AsyncMock(),
+            updates_retained=RETAINED,
         )
 
     def fetched_whole(self):

@@ -167,7 +167,8 @@ def test_members_that_the_first_merge_leaves_out_are_not_taken_for_slow():
             if proposal.round.is_genesis:
                 kept = {machine.peer for machine in first}
                 override(
-                    proposal._plan, lambda plan, offers: plan([each for each in offers if each.peer in kept])
+                    proposal._plan,
+                    lambda plan, offers, *_: plan([each for each in offers if each.peer in kept]),
                 )
             return await honest(proposal)
 
