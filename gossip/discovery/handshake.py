@@ -12,7 +12,6 @@ from gossamer.gossip.discovery.join_queries import PEER_EXCHANGE_COUNT
 from gossamer.gossip.discovery.messages import (
     HELLO_PROTOCOL,
     PROTOCOL_VERSION,
-    VERSIONS_APART_MAX,
     Hello,
     SpecBytes,
     WantPeers,
@@ -84,7 +83,7 @@ class HelloHandshake:
                 "wrong-run",
                 f"one side is in run {self._swarm.run.hex()[:12]}, the other in {hello.run.hex()[:12]}",
             )
-        if abs(hello.version - PROTOCOL_VERSION) > VERSIONS_APART_MAX:
+        if hello.version != PROTOCOL_VERSION:
             raise CallRefused(
                 "version", f"one side speaks version {PROTOCOL_VERSION}, the other {hello.version}"
             )

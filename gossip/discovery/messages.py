@@ -9,9 +9,8 @@ from msgspec import UNSET, Meta, UnsetType
 from gossamer.gossip.messages import Address, Count, GossipMessage, Hash, Label, PeerText, Signature
 from gossamer.p2p.transport import ProtocolName
 
-PROTOCOL_VERSION = 1
-VERSIONS_APART_MAX = 1
-"""The largest version gap between neighbours. A swarm is upgraded node by node, and the newer side adapts."""
+PROTOCOL_VERSION = 2
+"""The number of the rules by which members merge. Neighbors must have the same."""
 
 HELLO_PROTOCOL = ProtocolName("/gossamer/hello/1")
 DHT_PROTOCOL = ProtocolName("/gossamer/dht/1")

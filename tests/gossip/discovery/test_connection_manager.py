@@ -214,7 +214,7 @@ async def test_version_mismatch_is_reported(world, autojump_clock):
     newer, ours = IDENTITIES[:2]
 
     async def answer(peer, request):
-        return Hello(run=RUN, version=PROTOCOL_VERSION + 2, agent="gossamer/9", addresses=[])
+        return Hello(run=RUN, version=PROTOCOL_VERSION + 1, agent="gossamer/9", addresses=[])
 
     async with (
         world.network.open_host(newer.peer) as host,
@@ -318,14 +318,14 @@ async def test_newcomer_fetches_the_spec_and_verifies_its_hash(world, autojump_c
 
 
 @pytest.mark.parametrize("apart", [-1, 1])
-async def test_neighbours_may_be_one_version_apart(world, autojump_clock, apart):
+async def test_a_node_with_other_rules_is_refused(world, autojump_clock, apart):
     first, other = IDENTITIES[:2]
     async with world.node(first) as member, world.network.open_host(other.peer) as host:
         await host.connect(member.host.local)
         hello = Hello(run=RUN, version=PROTOCOL_VERSION + apart, agent="x", addresses=[])
-        answer = await call(host, first.peer, HELLO_PROTOCOL, hello, Hello, timeout_s=5)
-        assert answer.version == PROTOCOL_VERSION
-        assert member.connections.neighbours == [other.peer]
+        with pytest.raises(CallRefused, match="version"):
+            await call(host, first.peer, HELLO_PROTOCOL, hello, Hello, timeout_s=5)
+        assert member.connections.neighbours == []
 
 
 async def test_invalid_hellos_are_refused(world, autojump_clock):

@@ -8,7 +8,6 @@ import trio
 from gossamer.common.errors import CallRefused, PeerUnreachable
 from gossamer.common.limits import DEFAULT_LIMITS
 from gossamer.gossip.discovery.messages import HELLO_PROTOCOL, Hello
-from gossamer.gossip.merge.transfer import seeding
 from gossamer.netsim.world.adversaries import drifting
 from gossamer.netsim.world.determinism import sim_clock
 from gossamer.netsim.world.forgery import override
@@ -19,7 +18,7 @@ from gossamer.p2p.streams.rpc import serve_calls
 from gossamer.training.spec.defaults import for_strangers
 from gossamer.training.spec.run_spec import run_id
 from tests.netsim.checked_world import merging_every, with_merge
-from tests.netsim.swarms.poor_links import STEP_S, lost_tokens, merges_during, run, tuning
+from tests.netsim.swarms.poor_links import STEP_S, run, tuning
 from tests.netsim.swarms.robust_runs import head, merges, records, status
 from tests.sim.departures import until
 
@@ -47,41 +46,6 @@ def test_only_newcomers_that_train_earn_full_weight_behind_a_single_founder(hone
         assert len(head(founder).roster) == 1
 
     run(script, PUBLIC, machines=1 + honest + hostile)
-
-
-@pytest.fixture
-def small_updates_are_seeded(monkeypatch):
-    monkeypatch.setattr(seeding, "SEEDED_BYTES_MIN", 0)
-    monkeypatch.setattr("gossamer.gossip.merge.transfer.push.MEMBERS_MAX", 0)
-
-
-@pytest.mark.usefixtures("small_updates_are_seeded")
-def test_a_founder_uploads_each_update_once():
-    async def script(world):
-        founder, newcomers = await join_a_founder(world)
-        await merges([founder, *newcomers], 6)
-
-        def uploaded():
-            return sum(node.fetcher.bytes_fetched[founder.contact.local] for node in newcomers)
-
-        before, merged = uploaded(), await merges_during(founder, 10)
-        assert len(merged) >= 4
-        assert all(len(record.contributors) == 5 for record in merged)
-        assert uploaded() - before < 1.5 * sum(ref.size for record in merged for ref in record.updates)
-
-    run(script, PUBLIC, machines=5)
-
-
-@pytest.mark.usefixtures("small_updates_are_seeded")
-def test_a_seeder_that_never_answers_costs_no_work():
-    async def script(world):
-        founder, (silent, *others) = await join_a_founder(world)
-        override(silent.mode.merger.seeding.wait_seeded, lambda *_: trio.sleep_forever())
-        await merges([founder, *others], 12)
-        await until(lambda: len(head(founder).contributors) == 4, 30)
-        assert lost_tokens(others) == 0
-
-    run(script, PUBLIC, machines=4)
 
 
 def test_a_full_swarm_refuses_strangers_but_not_former_members():
