@@ -38,6 +38,7 @@ steps = 8
 batch = 2
 sampling = "disjoint"
 [optimizer]
+kind = "adamw"
 learning_rate = 0.01
 warmup_steps = 0
 [exchange]

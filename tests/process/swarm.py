@@ -36,13 +36,17 @@ exchange.every_steps = 20
 merge.wait_s_max = 10
 """
 SPEC = _TINY_RUN + f"recipe = {RECIPE}\n"
-"""The recipe of ``train new``. Members merge about once a second, and a node alone every ten seconds."""
+"""The defaults of ``train new``. Members merge about once a second, and a node alone every ten seconds."""
 ON_REQUEST = SPEC.replace("every_steps = 20", "every_steps = 100_000")
 """No merge comes due during a test."""
 FOR_STRANGERS = SPEC + 'merge.replicas = 2\nmerge.newcomers = "earned"\n'
 """It may be started with ``--public``."""
-EXCHANGING = _TINY_RUN.replace("layers = 1", "layers = 2") + "exchange.fragments = 2\n"
-"""A spec without a recipe: gossip exchanges, and one plain average at the end."""
+EXCHANGING = (
+    SPEC.replace("layers = 1", "layers = 2")
+    + 'init = "per-peer"\nexchange.fragments = 2\nschedule.preset = "constant"\nouter.kind = "none"\n'
+    + 'optimizer.kind = "adamw"\nmerge.robust = false\n'
+)
+"""Gossip exchanges, and one plain average at the end."""
 
 
 def with_steps(steps: int, spec: str = SPEC) -> str:

@@ -39,6 +39,7 @@ held_out_bytes = 4096
 steps = 100
 {train}
 [optimizer]
+kind = "adamw"
 learning_rate = 0.01
 warmup_steps = 0
 """
