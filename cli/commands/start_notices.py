@@ -44,7 +44,7 @@ def tell_succession(common: CommandContext, closed: PastRun, successor: bytes, *
     if is_new:
         common.warn(
             f"new run   {closed.spec.name} has the rules of an earlier version, so it trains on as the run {new}\n"
-            f"          the closed run is kept: gossamer export --run {old}"
+            f"          the closed run is kept: gossamer export --run {old} --out closed"
         )
     else:
         detail(common, f"run       {new}, which continues the closed run {old}")

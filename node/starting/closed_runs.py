@@ -52,11 +52,11 @@ def _check_may_succeed(home: Home, run: StoredRun) -> None:
         raise _closed(
             run,
             "it has finished" if run.is_finished else "it can be continued as a new run",
-            [f"export its model: gossamer export {named}", f"or train it further: {continuing}"],
+            [f"export its model: gossamer export {named} --out model", f"or train it further: {continuing}"],
         )
     if trio.run(_other_members, run, Identity.load(home.identity_file).peer):
-        options = read_options(home, run.id).without("public").as_flags()
-        joining = f"ask the member that continues it for an invite: gossamer join 'INVITE' {options}".strip()
+        joining = "ask the member that continues it for an invite: gossamer join 'INVITE'"
+        joining = f"{joining} {read_options(home, run.id).without('public').as_flags()}".strip()
         raise _closed(
             run,
             "one of its members must continue it and invite the others, or each would train apart",

@@ -160,7 +160,7 @@ class FakeNode:
         self.has_private_tmp = False
         self.verification = VERIFIED
         self.preview = MergePreview(losses={PEERS[0]: 2.25, PEERS[1]: 2.75}, local=2.5, merged=2.25)
-        self.status = status_of(0, refusals={"hash": 2}, problem="1 peer is banned: wait")
+        self.status = status_of(0, refusals={"hash": 2}, problems=["1 peer is banned: wait"])
 
     def handlers(self) -> dict[str, Handler]:
         """Return handlers for all methods except ``spec``."""

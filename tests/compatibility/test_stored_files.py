@@ -21,7 +21,7 @@ THEN_UNIX_S = 1_797_900_000
 async def test_a_run_that_starts_from_an_exported_model_has_the_same_id(tmp_path: Path) -> None:
     shutil.unpack_archive(HERE / "homes" / "export.zip", tmp_path)
     spec = await spec_based_on(load_run_spec(tmp_path / "run.toml"), tmp_path / "model.safetensors")
-    assert run_id(spec).hex() == "cfa9db88722d2531b7052a131159b3dd80dc49023f56d666c96423f955bba1f2"
+    assert run_id(spec).hex() == "71ef18f9b577a7eae3518ee49bf3dcdbbe41fa52cac1dd6e4ced0896deb7d764"
 
 
 def test_held_out_split_is_unchanged() -> None:

@@ -238,8 +238,7 @@ class TrainSpec(Section, frozen=True):
     """
     sampling: Literal["disjoint"] | UnsetType = UNSET
     """With `disjoint`, members that hold the same data read different parts of it, and a member with far less data
-    than the others skips steps so as not to memorize it. If it is not set, each member samples its data
-    independently.
+    than the others skips steps so as not to memorize it. The MLP's members sample independently instead.
     """
     slowdown_max: Annotated[int, Meta(ge=1, le=SLOWDOWN_MAX)] | UnsetType = UNSET
     """An adaptive run waits for a member with data of its own, unless the rest of the run would take

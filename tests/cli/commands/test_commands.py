@@ -332,7 +332,7 @@ def test_invalid_listen_address_is_a_config_error(
     gossamer: Gossamer, monkeypatch: pytest.MonkeyPatch, tmp_path: Path, address: str
 ) -> None:
     monkeypatch.setattr("gossamer.node.daemon.monitoring.logs.set_up_logging", lambda *_, **__: None)
-    (tmp_path / "run.toml").write_text('name = "mine"\n')
+    (tmp_path / "run.toml").write_text('name = "mine"\nrecipe = 6\n')
     gossamer("init")
     shown = gossamer("run", "--run", "run.toml", "--listen", address)
     assert shown.code == ExitCode.CONFIG
@@ -345,7 +345,7 @@ def test_undialable_announce_address_is_rejected(
     gossamer: Gossamer, home: Home, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     monkeypatch.setattr("gossamer.node.daemon.monitoring.logs.set_up_logging", lambda *_, **__: None)
-    (tmp_path / "run.toml").write_text('name = "mine"\n')
+    (tmp_path / "run.toml").write_text('name = "mine"\nrecipe = 6\n')
     gossamer("init")
     home.config_file.write_text('announce = ["/ip4/0.0.0.0/tcp/4100"]\n')
     shown = gossamer("run", "--run", "run.toml", "--listen", "/ip4/127.0.0.1/tcp/0")
@@ -459,12 +459,6 @@ def test_missing_option_value_is_a_usage_error(gossamer: Gossamer, arguments: li
     assert fix in shown.err
 
 
-def test_export_request_omits_defaults_for_older_nodes() -> None:
-    assert msgspec.json.decode(msgspec.json.encode(Export(path="/a.safetensors"))) == {
-        "path": "/a.safetensors"
-    }
-
-
 def test_paths_with_brackets_or_tilde_are_handled(gossamer: Gossamer, tmp_path: Path) -> None:
     """rich treats brackets as markup, and shells do not expand a tilde after an equals sign."""
     file, home = tmp_path / "run [draft].toml", tmp_path / "Größe [old]"
@@ -476,7 +470,7 @@ def test_paths_with_brackets_or_tilde_are_handled(gossamer: Gossamer, tmp_path: 
 
 
 def test_private_and_public_are_mutually_exclusive(gossamer: Gossamer, home: Home, tmp_path: Path) -> None:
-    (tmp_path / "run.toml").write_text('name = "mine"\n')
+    (tmp_path / "run.toml").write_text('name = "mine"\nrecipe = 6\n')
     gossamer("init")
     refused = gossamer("run", "--run", "run.toml", "--private", "--public")
     assert (refused.code, "leave out --private" in refused.err) == (ExitCode.USAGE, True)

@@ -8,6 +8,7 @@ import subprocess
 import sys
 from pathlib import Path
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import msgspec
 import pytest
@@ -39,6 +40,7 @@ from gossamer.cli.testnet.report import (
 from gossamer.cli.testnet.supervisor import best_sample, sample_requests
 from gossamer.common.errors import GossamerError
 from gossamer.node.daemon.control.socket import NoDaemon, Sample
+from gossamer.node.home.folder import Home
 from gossamer.node.status import NodeStatus
 from gossamer.training.spec.models import HuggingFaceSpec
 from gossamer.training.spec.run_spec import RunSpec, spec_as_toml
@@ -389,7 +391,7 @@ def test_continued_run_needs_base_weights(tmp_path: Path) -> None:
     file = tmp_path / "more.toml"
     file.write_text(spec_as_toml(msgspec.structs.replace(SPEC, init="shared", start="ab" * 32)))
     with pytest.raises(GossamerError, match="weights that a testnet does not have") as caught:
-        _spec_from_file(file, None, None)
+        _spec_from_file(Mock(), Home.at(tmp_path / "home"), file, None, None)
     assert f"there: gossamer run --run {file}" in caught.value.fix
 
 

@@ -43,4 +43,4 @@ async def test_provider_records_and_adverts_follow_the_addresses(autojump_clock)
             advert.claim.addresses
         )
         assert IDENTITIES[1].peer in founder.contact.reachability.relays
-        assert RSA_CIRCUIT not in record.addresses, "earlier releases penalize the sender of such a record"
+        assert RSA_CIRCUIT in record.addresses

@@ -37,10 +37,11 @@ from gossamer.p2p.identity.keys import Identity
 from gossamer.p2p.identity.swarm_key import SwarmKey
 from gossamer.p2p.libp2p.transport import open_libp2p
 from gossamer.training.inner.learner import SliceReport
-from gossamer.training.spec.run_spec import RunSpec, parse_run_spec
+from gossamer.training.spec.run_spec import RunSpec
 from gossamer.training.spec.sections import SgdSpec
 from tests.conftest import deterministic_run
 from tests.gossip.world import MemoryDisk
+from tests.netsim.plain_specs import plain_spec
 from tests.netsim.small_world import open_small_world
 from tests.netsim.swarms.node_status import status_of
 from tests.netsim.world.text_runs import SPEC, finished, live, small_corpus
@@ -48,7 +49,7 @@ from tests.node.peers.simulated_rendezvous import rendezvous_on
 
 WITHIN_S = 60.0
 
-LONG = parse_run_spec("""
+LONG = plain_spec("""
 name = "long"
 [model]
 layers = 1

@@ -25,7 +25,7 @@ from gossamer.training.spec.run_spec import (
     spec_as_toml,
     spec_from_bytes,
 )
-from gossamer.training.spec.sections import AdamWSpec, JsonlDataSpec, MuonSpec, TextDataSpec
+from gossamer.training.spec.sections import JsonlDataSpec, MuonSpec, TextDataSpec
 
 MODEL = HuggingFaceSpec(name="some/model", context=512)
 ADAPTED = HuggingFaceSpec(name="some/model", context=512, lora=LoraSpec())
@@ -58,9 +58,9 @@ def test_generated_spec_round_trips_through_toml_and_cbor(spec: RunSpec) -> None
     assert spec.train.steps % spec.exchange.every_steps == 0
 
 
-def test_new_runs_use_muon_but_the_spec_default_is_adamw() -> None:
+def test_new_runs_use_muon():
     assert isinstance(default_run("new").optimizer, MuonSpec)
-    assert parse_run_spec('name = "old"').optimizer == AdamWSpec()
+    assert isinstance(parse_run_spec('name = "written"').optimizer, MuonSpec)
 
 
 def test_adapters_get_a_higher_learning_rate_than_full_tuning() -> None:

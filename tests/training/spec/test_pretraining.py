@@ -45,11 +45,3 @@ def test_shards_are_chosen_where_sending_takes_most_of_a_merge(text, millions, f
     assert spec.model_shards == shards
     assert spec.sends_signs == (shards > 1)
     assert spec.stores_momentum == (shards == 1)
-
-
-@pytest.mark.parametrize("line", ['outer.wire = "sign"', "optimizer.decay_share = 0.5"])
-def test_recipe_4_keeps_its_rule_and_refuses_the_keys_that_its_nodes_do_not_know(line):
-    earlier = SCRATCH.replace(f"recipe = {RECIPE}", "recipe = 4")
-    assert parse_run_spec(earlier).adapts_momentum
-    with pytest.raises(SpecError, match="needs recipe = 5"):
-        parse_run_spec(earlier + line)

@@ -77,7 +77,7 @@ def test_config_check_mentions_the_newer_recipe(tmp_path, capsys, text, is_menti
 
 
 def test_only_the_migration_and_the_check_of_a_spec_look_at_a_recipe():
-    use = re.compile(r'\.recipe\b|"recipe"|\bRECIPE\b|data\.reader|split_recipe')
+    use = re.compile(r'\.recipe\b|"recipe"|\bRECIPE\b|data\.reader\b|split_recipe')
     packages = ("cli", "gossamer/common", "gossamer/loop", "gossip", "netsim", "node", "p2p", "training")
     files = [file for package in packages for file in (ROOT / package).rglob("*.py")]
     found = {

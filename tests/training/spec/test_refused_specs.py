@@ -15,7 +15,7 @@ MODEL = '[model]\nkind = "huggingface"\nname = "a/b"\ncontext = 16\n'
 @pytest.mark.parametrize(
     ("text", "expected"),
     [
-        ('name = "a"\n[one_byte]\nstep_size = 1e-2\n', 'set init = "shared"'),
+        ('name = "a"\ninit = "per-peer"\n[one_byte]\nstep_size = 1e-2\n', 'set init = "shared"'),
         (ONE_BYTE.format(top="", more="[merge]\nwait_s_max = 5\n"), "[merge]"),
         (ONE_BYTE.format(top='outliers = "keep"', more=""), "use outliers"),
         (ONE_BYTE.format(top=f'start = "{"ab" * 32}"', more=""), "remove start"),

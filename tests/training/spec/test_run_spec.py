@@ -25,7 +25,7 @@ from gossamer.training.spec.run_spec import (
 )
 from gossamer.training.spec.sections import NpzDataSpec, SgdSpec
 
-RUN_ID_OF_DEMO = "bd8b0510f4df308bf900ba961a6d2195aa4e8ac446d450f59247174c41e14700"
+RUN_ID_OF_DEMO = "97fa8d7a41b1f55aa3cba8527761e348526fee078e0a8a67e721958a71554f49"
 EXAMPLES = sorted((Path(__file__).parents[3] / "examples").glob("*.toml"))
 
 
@@ -96,7 +96,7 @@ MLP = '[model]\nkind = "mlp"\ninputs = 64\nclasses = 10\n'
         (MLP + "hidden = [8192]\n[data]\nsource = 'npz'\n[train]\nbatch = 8193", "widest layer", "correct"),
         ("[optimizer]\nkind = 'sgd'\nbeta1 = 0.1", "there is no key optimizer.beta1", "momentum"),
         ("[optimizer]\nkind = 'sgd'\nmomentum = 1", "optimizer.momentum", "from 0 below 1"),
-        ("[optimizer]\nmomentum = 0.5", "there is no key optimizer.momentum", "kind, learning_rate"),
+        ("[optimizer]\ninertia = 0.5", "there is no key optimizer.inertia", "kind, learning_rate"),
         ("[optimizer]\nlearning_rate = nan", "optimizer.learning_rate", "above 0 to 1"),
         ("[optimizer]\nlearning_rate = inf", "optimizer.learning_rate", "above 0 to 1"),
         ("[schedule]\npreset = 'dense'", "schedule.preset", "did you mean early-dense?"),
@@ -109,7 +109,7 @@ MLP = '[model]\nkind = "mlp"\ninputs = 64\nclasses = 10\n'
         ("[outer]\nkind = 'pairs'\n[exchange]\nrule = 'mean'", "exchange.rule", "correct"),
         ("[outer]\nkind = 'nesterov'\nshards = 4\nstreaming = true", "remove one of them", "correct"),
         ("[outer]\nkind = 'nesterov'\nstreaming = true", "set exchange.fragments from 2 to 6", "correct"),
-        ("[outer]\nrate = 0.5", "there is no key outer.rate", "kind"),
+        ("[outer]\nkind = 'none'\nrate = 0.5", "there is no key outer.rate", "kind"),
         ("[schedule]\npreset = 'custom'\nphases = [{ until = 2.0 }]", "phases[0].until", "above 0 to 1"),
         ("[schedule]\npreset = 'custom'\nphases = [{ until = 0.5 }]", "until = 1.0", "[schedule]"),
         ("[schedule]\npreset = 'custom'", "require each other", "[schedule]"),
@@ -137,7 +137,7 @@ def test_omitted_kind_means_the_default_kind() -> None:
         parse_run_spec(f'name = "x"\n[model]\n{model}layers = 3\n[data]\n{data}\n[optimizer]\n{optimizer}')
         for model, data, optimizer in [
             ("", "", ""),
-            ('kind = "gpt"\n', 'source = "stdlib"', 'kind = "adamw"'),
+            ('kind = "gpt"\n', 'source = "stdlib"', 'kind = "muon"'),
         ]
     )
     assert bare == explicit

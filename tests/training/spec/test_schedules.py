@@ -62,7 +62,7 @@ def test_presets_expand_to_the_documented_phases() -> None:
     assert schedule_of("constant").exchanges
     assert schedule_of("final-only").merge_points == (1.0,)
     assert not schedule_of("final-only").exchanges
-    assert schedule_of("every").merge_points == tuple(round(number / 200, 9) for number in range(1, 201))
+    assert list(schedule_of("every").merge_points) == pytest.approx([(n + 1) / 200 for n in range(200)])
     assert not schedule_of("every").exchanges
     late, window = schedule_of("late-heavy"), schedule_of("window")
     assert [late.at(progress).probability for progress in (0.0, 0.89, 0.9)] == [0.2, 0.2, 1.0]

@@ -5,6 +5,7 @@ import io
 import json
 from urllib.request import urlopen
 
+import cbor2
 import pytest
 import trio
 from msgspec.structs import replace
@@ -192,3 +193,16 @@ def test_a_port_that_the_user_chose_never_changes(gossamer, home, monkeypatch, o
     home.config_file.write_text(settings)
     gossamer("run", "--run", "ab" * 32, *options)
     assert started[0].may_change_port == may_change
+
+
+@pytest.mark.parametrize("stored", [b"", b"\xff\x00", cbor2.dumps({"name": "later", "format": 99}), None])
+def test_a_run_that_cannot_be_read_is_reported(gossamer, home, stored):
+    folder = home.run_folder(run_id(NOTES))
+    (folder / SPEC_FILE).unlink()
+    if stored is not None:
+        (folder / SPEC_FILE).write_bytes(stored)
+    listed = json.loads(gossamer("runs", "--json").out)
+    assert [run["name"] for run in listed["runs"]] == ["tuned"]
+    assert [run["folder"] for run in listed["unreadable"]] == [str(folder)]
+    for arguments in (["runs"], ["export", "--run", folder.name[:16], "--out", "model.safetensors"]):
+        assert "cannot read the run" in gossamer(*arguments).err

@@ -166,10 +166,10 @@ def test_records_of_text_make_no_chat_model(ok, train):
     assert transformers.AutoTokenizer.from_pretrained("folder").chat_template is None
 
 
-def write_spec(recipe):
+def write_spec():
     Path("run.toml").write_text(f"""
         name = "notes"
-        recipe = {recipe}
+        recipe = {RECIPE}
         model = {{ kind = "huggingface", from_scratch = true, context = 16 }}
         data.source = "text"
         optimizer = {{ learning_rate = 0.02, warmup_steps = 1 }}
@@ -178,18 +178,16 @@ def write_spec(recipe):
     return "--run", "run.toml", "--base", "model", *INPUTS[2:]
 
 
-@pytest.mark.parametrize("recipe", [4, RECIPE])
-def test_only_recipe_4_keeps_a_padding_row_of_zeros(ok, home, recipe):
+def test_the_padding_row_is_drawn_like_the_others(ok, home):
     edit_json(CONFIG, pad_token_id=0)
-    ok("run", *write_spec(recipe))
+    ok("run", *write_spec())
     (file,) = home.runs_folder.rglob("model.safetensors")
-    assert load_file(file)["model.embed_tokens.weight"].any(1).all() == (recipe != 4)
+    assert load_file(file)["model.embed_tokens.weight"].any(1).all()
 
 
-@pytest.mark.parametrize("recipe", [4, RECIPE])
-def test_more_training_reads_on_at_a_rate_for_its_length(ok, train, recipe):
+def test_more_training_reads_on_at_a_rate_for_its_length(ok, train):
     Path("notes.txt").write_text("".join(f"file {number}\n<|endoftext|>\n" for number in range(500)))
-    first = train(*write_spec(recipe))
+    first = train(*write_spec())
     assert "a peak of 0.002;" in ok("train", "continue", "short.toml", "--steps", "1")
     second = train("--run", "short.toml", *INPUTS[2:], base=first.task.folder)
     assert second.reader.digest == first.reader.digest

@@ -21,14 +21,13 @@ from gossamer.node.model.last_result import stored_model
 from gossamer.node.runs.past_runs import past_run
 from gossamer.node.runs.trained_data import DataRecorder, TrainedData
 from gossamer.training.models.adapters.lora import peft_key
-from gossamer.training.spec.run_spec import RECIPE, load_run_spec, parse_run_spec
+from gossamer.training.spec.run_spec import load_run_spec, parse_run_spec
 from tests.cli.commands.stored_runs import OLD, store_run, store_text_run
 from tests.cli.commands.stored_runs import stored_weights as stored_weights
 from tests.cli.commands.stored_runs import trainer as trainer
 from tests.devices.runs import make_run
 from tests.node.daemon.monitoring.event_files import scalars_in
 from tests.training.inner.language_tasks import chats as chats
-from tests.training.models.altered_models import forget_end
 from tests.training.tiny_models import save_model
 
 SHORT = """
@@ -94,16 +93,15 @@ def test_conversations_after_text_bring_their_template(gossamer, home, tmp_path,
         assert Path("tuned/chat_template.jinja").exists() == has_conversations
 
 
-def test_old_run_and_its_export_continue_alike(gossamer, home, tmp_path):
-    run = make_run(tmp_path, change_model=forget_end)
+def test_a_run_and_its_export_continue_alike(gossamer, home, tmp_path):
+    run = make_run(tmp_path)
     store_text_run(home, run.base)
     spec, _, weights = continued(gossamer, home, run.data)
-    assert (spec.recipe, spec.model.lora.train_tokens) == (RECIPE, ("<|im_end|>",))
 
     gossamer("export", "--which", "live", "--out", "adapter")
     exported = load_file("adapter/adapter_model.safetensors")
     for name, tensor in weights.items():
-        assert not tensor.any() if "token_deltas" in name else torch.equal(tensor, exported[peft_key(name)])
+        assert torch.equal(tensor, exported[peft_key(name)])
 
     done = gossamer("train", "new", "again.toml", "--model", "adapter", "--data", str(run.data))
     assert "--base adapter" in done.out, done.err

@@ -42,7 +42,7 @@ async def test_member_that_left_is_remembered_after_a_restart(tmp_path, chain):
     contributions = restarted.annotate(replace(STATUS, peers=[])).contributions
     assert [(m.peer, m.name, m.tokens, m.merges, m.share) for m in contributions.members] == [
         (B, "Bo", 700, 2, 0.5),
-        (C, "", None, 2, 0.3),
+        (C, "", 20, 2, 0.3),
         (A, "Ada", 900, 2, 0.2),
     ]
     assert restarted.history.curves[B].step == [49]
