@@ -53,6 +53,11 @@ class Watchdog:
         self._left_out: dict[PeerId, str] = {}
         """The live members without which merges have gone on, and the codes of their failures."""
 
+    @property
+    def undisturbed_s(self) -> float:
+        """The time for which only the swarm has determined how long this node's merges take."""
+        return trio.current_time() - self._held_s
+
     async def run(self) -> None:
         """Requests may take as long as their transfers, so their timeouts would reveal a hung member only late."""
         self.were_away.update(self._chain.current_round.members)

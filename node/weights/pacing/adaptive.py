@@ -328,10 +328,12 @@ class AdaptivePace:
             self._follow_traffic(swarm)
             self._delay_warnings.update(self.shares.delays)
             self._slow_count = sum(map(self._contact.members.is_established, swarm.slow))
-            if (last := merges.last) is not None and last.contributed and len(last.contributors) > 1:
-                self._merge_s = last.duration_s
+            last = merges.last
             self._limit_speed(swarm, merger, is_new=last is not None and last.height != self._adopted_height)
             if last is not None and last.height != self._adopted_height:
+                is_shared = last.contributed and len(last.contributors) > 1
+                if is_shared and last.duration_s < merger.watchdog.undisturbed_s:
+                    self._merge_s = last.duration_s
                 self._disk.merged(trio.current_time() - self._adopted_s)
                 self._limits.merged(last.height, trio.current_time())
                 self._adopted_height, self._adopted_s = last.height, trio.current_time()
