@@ -5,6 +5,7 @@ The voters commit a merge without them, so a call that came right afterwards wou
 
 from __future__ import annotations
 
+import math
 import statistics
 from collections.abc import Sequence
 from dataclasses import dataclass
@@ -13,7 +14,7 @@ from gossamer.gossip.merge.rules.blob_sizes import MergeShape
 from gossamer.gossip.merge.transfer.seeding import is_seeded
 
 SEEDED_UPLOADS = 2.0
-"""With seeders, an update reaches everyone in about the time of this many uploads, and its owners make as many."""
+"""With seeders, the owners upload an update this many times, and so does a seeder before its copies double."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -54,7 +55,10 @@ class Uplinks:
         if not self.seeded_readers(shape):
             return direct_s
         from_owners_s = SEEDED_UPLOADS * shape.merge_bytes / sum(self.voters)
-        return min(direct_s, from_owners_s + total / sum(self._seeder_rates()))
+        rates = self._seeder_rates()
+        doubling_s = SEEDED_UPLOADS * shape.merge_bytes / statistics.median_high(rates)
+        passing_s = max(total / sum(rates), doubling_s * math.log2(len(self.newcomers)))
+        return min(direct_s, from_owners_s + passing_s)
 
     def cycle_s(self, shape: MergeShape) -> float:
         """Return ``spread_s`` plus the time for a newcomer's next input, if its uplink is like the voters'."""
