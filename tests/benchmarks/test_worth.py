@@ -135,7 +135,7 @@ def test_scaled_merges_cross_the_simulated_network(monkeypatch):
     row = Row(workload=tiny, variant="", title="", speeds=(1.0, 1.0))
     one_merge = workloads.sized(plain_spec(MERGING_ONCE), tiny, steps=8, seed=1)
     plain, scaled = (swarms.train(replace(row, merged_values=values), one_merge) for values in (0, 10**7))
-    assert scaled.loss == plain.loss
+    assert scaled.loss == pytest.approx(plain.loss, abs=1e-3)  # Only a small final merge is lossless.
     # Each of two members sends half of its pseudo-gradient and half of the update.
     size = UPDATE_CODECS["nf2"].size_bytes(10**7)
     assert scaled.bytes_per_member == pytest.approx(size, rel=0.1)

@@ -17,6 +17,7 @@ from typing import Any, NamedTuple
 
 import pytest
 
+from gossamer.cli.main import main
 from gossamer.node.home.folder import Home
 from tests.compatibility.answers import missing_keys, shape
 from tests.process.single_node import running
@@ -44,13 +45,6 @@ class StoredHome(NamedTuple):
 
 STORED_HOMES = (
     StoredHome(
-        kind="gossip",
-        peer="12D3KooWQZjxdNNUEHPPmxdpLjAnoqiNdVvsNwWSFz1T4xmwPGfd",
-        run="5ebfc20d88503e2f55c5f43a35087c05d608462e0e921e104a2bacdf7166084f",
-        step=30463,
-        online=ONLINE,
-    ),
-    StoredHome(
         kind="one_byte",
         peer="12D3KooWQKMzKWpK2SUBKPUngCUT1pRFqUe32UNLDFtc44wmDe6P",
         run="8f26683dbe3aa4fe0ef45b6602516c065e8e79f1ecf853cc76ca7524a07553a5",
@@ -58,8 +52,6 @@ STORED_HOMES = (
         online=(*ONLINE, ["log", "show"], ["log", "verify"], ["advertise"]),
     ),
 )
-MERGE = (14, "d7061e65a53b64be883fdddce4c0770d34f395c1947c3b22e9fe04eb463b5f62")
-"""The height and the weights hash of the last merge in the gossip home."""
 
 
 @contextlib.contextmanager
@@ -103,12 +95,8 @@ def test_stored_home_resumes(stored: StoredHome, tmp_path: Path, ask: Any) -> No
         status = wait_until_resumed(process, tmp_path, ask)
         assert (status["peer"], status["run_id"]) == (stored.peer, stored.run)
         assert status["step"] >= stored.step
-        if stored.kind == "gossip":
-            assert status["private"]
-            assert (status["last_merge"]["height"], status["last_merge"]["weights_hash"]) == MERGE
-        else:
-            check = ask("log", "verify")
-            assert (check["counts_alike"], check["comes_back"], check["damaged"]) == (True, True, [])
+        check = ask("log", "verify")
+        assert (check["counts_alike"], check["comes_back"], check["damaged"]) == (True, True, [])
         for command in (*OFFLINE, *stored.online):
             before = ANSWERS[f"{stored.kind}: {'-'.join(command)}"]
             more = ["--out", str(tmp_path / "out.safetensors")] if command == ["export"] else []
@@ -116,3 +104,13 @@ def test_stored_home_resumes(stored: StoredHome, tmp_path: Path, ask: Any) -> No
         assert ask("eval")["held_out_digest"] == ANSWERS["gossip: eval"]["held_out_digest"]
         assert ask("stop") == ANSWERS["gossip: stop"]
         assert process.wait(60) == 0
+
+
+def test_a_closed_home_exports_its_last_merge(tmp_path, capsys):
+    shutil.unpack_archive(HERE / "homes" / "gossip.zip", tmp_path / "home")
+    out = str(tmp_path / "out.safetensors")
+    assert (
+        main(["export", "--home", str(tmp_path / "home"), "--which", "merged", "--out", out, "--json"]) == 0
+    )
+    exported = json.loads(capsys.readouterr().out)
+    assert exported["weights_hash"] == "d7061e65a53b64be883fdddce4c0770d34f395c1947c3b22e9fe04eb463b5f62"

@@ -11,7 +11,6 @@ from pathlib import Path
 import msgspec
 import pytest
 import trio
-from msgspec.structs import replace
 
 from gossamer.cli.testnet.node_process import free_ports
 from gossamer.common.errors import CallRefused, GossamerError
@@ -33,8 +32,8 @@ from gossamer.p2p.identity.keys import Identity
 from gossamer.p2p.libp2p.transport import open_libp2p
 from gossamer.p2p.transport import PeerId, PeerInfo
 from gossamer.training.models.pretrained import Pretrained
-from gossamer.training.spec.run_spec import parse_run_spec, run_id
-from gossamer.training.spec.sections import ExchangeSpec, OneByteSpec
+from gossamer.training.spec.run_spec import RunSpec, parse_run_spec, run_id
+from gossamer.training.spec.sections import OneByteSpec, TrainSpec
 from tests.node.daemon.in_process import daemon_main
 from tests.scraping import scrape
 from tests.training.tiny_models import save_model
@@ -123,7 +122,14 @@ async def test_metrics_are_served_in_both_modes(tmp_path: Path, mode: str) -> No
         f'listen = ["/ip4/127.0.0.1/tcp/0"]\nthreads = 1\n[metrics]\nlisten = "127.0.0.1:{port}"\n'
     )
     config = load_config(home.config_file, environ={}).config
-    one_byte = replace(SPEC, init="shared", exchange=ExchangeSpec(), one_byte=OneByteSpec())
+    one_byte = RunSpec(
+        name=SPEC.name,
+        init="shared",
+        model=SPEC.model,
+        data=SPEC.data,
+        train=TrainSpec(steps=2, batch=2),
+        one_byte=OneByteSpec(),
+    )
     spec = SPEC if mode == "gossip" else one_byte
     async with trio.open_nursery() as nursery:
         nursery.start_soon(daemon_main(home, config, spec))

@@ -15,13 +15,14 @@ from gossamer.node.home.config import NodeConfig
 from gossamer.node.home.creation import prepare_home
 from gossamer.node.weights import drivers
 from gossamer.training.outer.averaging import weights_hash
-from gossamer.training.spec.run_spec import load_run_spec, parse_run_spec
+from gossamer.training.spec.run_spec import load_run_spec
 from tests.cli.commands.model.waiting import wait_finished
+from tests.netsim.plain_specs import plain_spec
 from tests.node.daemon.in_process import daemon_main
 
 pytestmark = [pytest.mark.system, pytest.mark.usefixtures("preloaded")]
 
-SPEC = parse_run_spec("""
+SPEC = plain_spec("""
 name = "overfits"
 model = { layers = 1, width = 32, heads = 1, context = 32 }
 data = { source = "text", held_out_bytes = 4096 }

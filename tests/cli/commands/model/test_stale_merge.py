@@ -52,10 +52,12 @@ async def test_stale_merge_is_exported_with_a_warning(gossamer, home, tmp_path):
         await ask(home.control_socket, "merge_now", timeout_s=100)
         await step_beyond(home, 2 * await step_beyond(home, 0))
         running = await export()
+        assert "warning" not in (await export("--which", "live")).err
         await ask(home.control_socket, "stop")
+    behind = json.loads(running.out.splitlines()[-1])["behind"]
+    assert behind["of"] / 2 <= behind["steps"] < behind["of"]
+    assert f"gossamer export --which live --out {tmp_path / 'm.safetensors'}" in running.err
     stopped = await export("--quiet")
-    for outcome in (running, stopped):
-        behind = json.loads(outcome.out.splitlines()[-1])["behind"]
-        assert behind["of"] / 2 <= behind["steps"] < behind["of"]
-        assert f"gossamer export --which live --out {tmp_path / 'm.safetensors'}" in outcome.err
-    assert "warning" not in (await export("--which", "live")).err
+    assert json.loads(stopped.out.splitlines()[-1])["behind"] is None, (
+        "the last member merges before it stops"
+    )
