@@ -137,7 +137,7 @@ def test_scaled_merges_cross_the_simulated_network(monkeypatch):
     plain, scaled = (swarms.train(replace(row, merged_values=values), one_merge) for values in (0, 10**7))
     assert scaled.loss == pytest.approx(plain.loss, abs=1e-3)  # Only a small final merge is lossless.
     # Each of two members sends half of its pseudo-gradient and half of the update.
-    size = UPDATE_CODECS["nf2"].size_bytes(10**7)
+    size = UPDATE_CODECS["int8"].size_bytes(10**7)  # The precision of a final merge.
     assert scaled.bytes_per_member == pytest.approx(size, rel=0.1)
     assert scaled.time_s > plain.time_s + 0.9 * size / 2.5e6
     assert plain.time_s > 8 * row.step_s

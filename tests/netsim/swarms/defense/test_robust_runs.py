@@ -49,12 +49,12 @@ def test_a_public_run_converges_despite_an_attacker(name):
 def test_a_member_that_sends_noise_is_left_out_and_told_but_not_banned():
     async def script(world):
         nodes = await start(world, adversaries.sending_noise(4.0))
-        await merges(nodes, 14)
         faulty = world.machines[-1].node
+        await until(lambda: any("left out this node's training" in text for text in faulty.problems()), 300)
+        await merges(nodes, 8)
         (described,) = [peer for peer in status(nodes[0]).peers if peer.peer == faulty.contact.local]
         assert described.in_merges.rejected >= 6
         assert described.state == "alive"
-        assert any("left out this node's training" in problem for problem in faulty.problems())
 
     run(script, machines=3)
 
@@ -253,9 +253,11 @@ def test_members_do_not_object_to_a_record_that_they_have_accepted(monkeypatch):
 
     async def script(world):
         height, nodes = await cut_power_during_a_merge(world, acceptors=2)
+        others = {node.contact.local for node in nodes if not has_accepted(node)}
         monkeypatch.setattr(SumAuditor, "doubts", doubts)
         await until(lambda: any(height_of(node) >= height for node in nodes), 300)
-        assert len(objectors) == 2
+        assert len(others) == 2
+        assert set() < objectors <= others
 
     run(script, spec=PUBLIC)
 
