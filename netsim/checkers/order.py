@@ -143,7 +143,7 @@ class Agreement(BaseChecker):
     genesis or after a network partition so long that each side counts the other as absent. Or fewer than a
     quorum of the earlier record's electorate vote in the later one, because they gave up on the earlier
     record as undecidable. A member that merged alone may also repeat a round after a flipped bit has destroyed
-    the only copy of its results.
+    the only copy of its results, or after it has left its record for a branch whose weights never arrived.
 
     A promise or acceptance, with all results of the accepted record, is on disk before it is sent, and binds
     all later incarnations (Lamport, "Paxos Made Simple", 2001, section 2.2). Once a vote in another round has
@@ -161,14 +161,17 @@ class Agreement(BaseChecker):
         self._last_round: dict[int, bytes] = {}
         self._expiring: deque[tuple[float, AcceptorState, int]] = deque()
         """When each replaced vote stops binding, and its machine."""
-        self._damaged: set[str] = set()
-        """The members that have started from a disk with a flipped bit."""
+        self._may_repeat: set[str] = set()
+        """The members that have started from a disk with a flipped bit, or have given up a head."""
 
     def attach(self, machine: MachineView, node: WeightsNode) -> None:
         chain = node.mode.merger.chain
         if machine.disk.has_flipped_bits():
-            self._damaged.add(machine.identity.peer)
+            self._may_repeat.add(machine.identity.peer)
 
+        self.hook(node.mode.merger.give_up_head).before(
+            lambda *_: self._may_repeat.add(machine.identity.peer)
+        )
         self.hook(chain.follow).after(lambda _, digest: self._check_committed(chain, digest))
         self.hook(node.mode.merger.member.write).after(
             lambda _, round_, state: self._check_vote(machine, round_.parent, state, chain),
@@ -187,8 +190,8 @@ class Agreement(BaseChecker):
         for other, (ballot, theirs) in known.items():
             earlier, later = (theirs, members) if ballot < record.ballot else (members, theirs)
             must_meet = majority_of(members) + majority_of(theirs) > len(members | theirs)
-            is_only_copy_damaged = len(theirs) == 1 and theirs == members and theirs <= self._damaged
-            if must_meet and len(earlier & later) >= majority_of(earlier) and not is_only_copy_damaged:
+            is_only_copy_lost = len(theirs) == 1 and theirs == members and theirs <= self._may_repeat
+            if must_meet and len(earlier & later) >= majority_of(earlier) and not is_only_copy_lost:
                 self.fail(
                     f"records {short_hash(other)} and {short_hash(name)} are both committed"
                     f" in round {short_hash(record.parent)},"

@@ -57,3 +57,8 @@ def test_a_member_whose_only_merge_is_damaged_offers_its_weights_to_the_first_ro
 @pytest.mark.system
 def test_dropped_steps_that_one_shard_has_kept_count_in_part():
     assert failures_of(170055) == []
+
+
+@pytest.mark.system
+def test_a_member_that_left_its_branch_for_weights_that_never_arrive_loses_no_step():
+    assert run_seed(load_scenario("users-swarm-test"), 190028, emit=lambda line: None).failures == []
