@@ -14,19 +14,19 @@ SHAPE = MergeShape((16 * MB,) * 16, updates=(MB,) * 16, rules=RULES)
 
 
 @pytest.mark.parametrize(
-    ("voters", "newcomers", "seeded_share", "spread_s"),
+    ("voters", "newcomers", "seeded", "spread_s"),
     [
         ([MB], [], 0, 0),
         ([MB], [MB], 0, 16),
-        ([MB], [MB] * 16, 1, 32),
-        ([MB], [0] * 16, 1, 32),
+        ([MB], [MB] * 16, 14, 32 + 4 * 32),
+        ([MB], [0] * 16, 14, 32 + 4 * 32),
         ([16 * MB], [MB] * 16, 0, 16),
         ([MB] * 4, [MB] * 4, 0, 16),
     ],
 )
-def test_newcomers_seed_only_where_that_is_faster(voters, newcomers, seeded_share, spread_s):
+def test_newcomers_seed_only_where_that_is_faster(voters, newcomers, seeded, spread_s):
     uplinks = Uplinks(voters, newcomers)
-    assert (uplinks.seeded_share(SHAPE), uplinks.spread_s(SHAPE)) == (seeded_share, spread_s)
+    assert (uplinks.seeded_readers(SHAPE), uplinks.spread_s(SHAPE)) == (seeded, spread_s)
 
 
 @pytest.mark.parametrize("seed", range(20))

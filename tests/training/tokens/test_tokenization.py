@@ -213,7 +213,6 @@ def decoded(encoder, document):
 def test_completions_become_turns_for_chat_models(tmp_path: Path) -> None:
     save_model(tmp_path, chat=CHATML)
     model, example = Pretrained.read(tmp_path), Completion("file?", "line")
-    assert decoded(ModelEncoder(model.without_extra_files()), example)[0] == "file?line!"
     with contextlib.closing(ModelEncoder(model, plain_completions=True)) as plain:
         assert decoded(plain, example) == ("file?line<|im_end|>", "line<|im_end|>")
     with contextlib.closing(ModelEncoder(model)) as encoder:

@@ -8,10 +8,12 @@ from gossamer.gossip.merge.rules.record import assistants_of
 from gossamer.gossip.merge.transfer import push, seeding
 from gossamer.netsim.world.adversaries import lying_owner
 from gossamer.netsim.world.forgery import override
-from tests.netsim.swarms.defense.test_public_newcomers import PUBLIC, join_a_founder
+from tests.netsim.swarms.defense.public_runs import PUBLIC, join_a_founder
 from tests.netsim.swarms.poor_links import lost_tokens, merges_during, run
 from tests.netsim.swarms.robust_runs import head, merges
 from tests.sim.departures import until
+
+pytestmark = pytest.mark.system
 
 MEMBERS = 7
 

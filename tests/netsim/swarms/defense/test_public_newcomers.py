@@ -15,20 +15,12 @@ from gossamer.netsim.world.queries import height_of
 from gossamer.netsim.world.world import stub_signer
 from gossamer.node.peers.joining import SpecFetcher
 from gossamer.p2p.streams.rpc import serve_calls
-from gossamer.training.spec.defaults import for_strangers
 from gossamer.training.spec.run_spec import run_id
 from tests.netsim.checked_world import merging_every, with_merge
-from tests.netsim.swarms.poor_links import STEP_S, run, tuning
+from tests.netsim.swarms.defense.public_runs import PUBLIC, join_a_founder
+from tests.netsim.swarms.poor_links import STEP_S, run
 from tests.netsim.swarms.robust_runs import head, merges, records, status
 from tests.sim.departures import until
-
-PUBLIC = for_strangers(tuning())
-
-
-async def join_a_founder(world):
-    founder = await world.start(0)
-    await merges([founder], 1, timeout_s=300)
-    return founder, [await world.start(machine.number, bootstrap=0) for machine in world.machines[1:]]
 
 
 def at_full_weight(node):
