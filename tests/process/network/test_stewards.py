@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import re
-from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -13,38 +12,16 @@ import trio
 
 from gossamer.cli.testnet.node_process import free_ports
 from gossamer.gossip.discovery.public.runs import PUBLIC_RUNS
-from tests.node.downloads.dataset_hub import records
 from tests.p2p.libp2p.kad_nodes import open_nodes
+from tests.process.public_run import NAME, attempt, output_of, write_spec
 from tests.process.single_node import SingleNode
-from tests.process.swarm import ENDLESS, WAIT_S_MAX, gossamer, until
+from tests.process.swarm import WAIT_S_MAX, until
 
 pytestmark = pytest.mark.usefixtures("preloaded")
 
-NAME = "lighthouse"
-TINY = {"layers": 1, "width": 32, "heads": 2, "batch": 2}
 DEADLINE_S = 45
 LATE_S_MAX = 30
 """Far less than the rest of the run, and more than a final merge takes on a busy machine."""
-
-
-async def attempt(node: SingleNode, *arguments: str | Path) -> Any:
-    return await trio.to_thread.run_sync(partial(gossamer, *arguments, "--home", node.home.data_folder))
-
-
-async def output_of(node: SingleNode, *arguments: str | Path) -> str:
-    done = await attempt(node, *arguments)
-    assert done.returncode == 0, done.stderr
-    return done.stdout
-
-
-async def write_spec(founder: SingleNode, file: Path, data: Path) -> None:
-    data.write_text("".join(records(f"topic{number}") for number in range(100)))
-    options = ("--name", NAME, "--public", "--data", data, "--share-data", "--context", "32")
-    await output_of(founder, "train", "new", file, *options, "--steps", str(ENDLESS))
-    text = file.read_text()
-    for key, value in TINY.items():
-        text = re.sub(rf"(?m)^{key} = \d+$", f"{key} = {value}", text)
-    file.write_text(text + "\n[exchange]\nevery_steps = 20\n")
 
 
 def is_merged(node: SingleNode, status: Any) -> bool:

@@ -11,7 +11,7 @@ import trio
 
 from gossamer.cli.testnet.node_process import free_ports
 from gossamer.node.weights.volunteering import AWAY_S
-from tests.process.network.test_stewards import output_of, write_spec
+from tests.process.public_run import output_of, write_spec
 from tests.process.single_node import SingleNode
 from tests.process.swarm import WAIT_S_MAX, merged_together, report_same_merge, until, with_steps
 
