@@ -161,16 +161,18 @@ class Agreement(BaseChecker):
         self._last_round: dict[int, bytes] = {}
         self._expiring: deque[tuple[float, AcceptorState, int]] = deque()
         """When each replaced vote stops binding, and its machine."""
-        self._may_repeat: set[str] = set()
-        """The members that have started from a disk with a flipped bit, or have given up a head."""
+        self._damaged: set[str] = set()
+        """The members that have started from a disk with a flipped bit."""
+        self._returned: set[tuple[str, bytes]] = set()
+        """(member, parent hash) for each round to which a member has returned after giving up its head."""
 
     def attach(self, machine: MachineView, node: WeightsNode) -> None:
         chain = node.mode.merger.chain
         if machine.disk.has_flipped_bits():
-            self._may_repeat.add(machine.identity.peer)
+            self._damaged.add(machine.identity.peer)
 
-        self.hook(node.mode.merger.give_up_head).before(
-            lambda *_: self._may_repeat.add(machine.identity.peer)
+        self.hook(node.mode.merger.give_up_head).after(
+            lambda *_: self._returned.add((machine.identity.peer, chain.head))
         )
         self.hook(chain.follow).after(lambda _, digest: self._check_committed(chain, digest))
         self.hook(node.mode.merger.member.write).after(
@@ -190,7 +192,11 @@ class Agreement(BaseChecker):
         for other, (ballot, theirs) in known.items():
             earlier, later = (theirs, members) if ballot < record.ballot else (members, theirs)
             must_meet = majority_of(members) + majority_of(theirs) > len(members | theirs)
-            is_only_copy_lost = len(theirs) == 1 and theirs == members and theirs <= self._may_repeat
+            is_only_copy_lost = (
+                len(theirs) == 1
+                and theirs == members
+                and all(peer in self._damaged or (peer, record.parent) in self._returned for peer in theirs)
+            )
             if must_meet and len(earlier & later) >= majority_of(earlier) and not is_only_copy_lost:
                 self.fail(
                     f"records {short_hash(other)} and {short_hash(name)} are both committed"

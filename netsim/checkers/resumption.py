@@ -1,4 +1,4 @@
-"""The ``resumption`` checker: members that are together again train, although nobody types a command."""
+"""The ``resumption`` checker: members that are together again train, without any command."""
 
 from __future__ import annotations
 

@@ -294,7 +294,7 @@ def test_a_successor_takes_over_the_state_of_the_optimizer(unpack, ask, started,
 
 
 @pytest.mark.parametrize("release", ["9ad1888", "203026f"])
-def test_a_keeper_is_told_to_ask_for_an_invite(unpack, refused, release):
+def test_a_keeper_needs_a_new_invite(unpack, refused, release):
     unpack(release, "keeper")
     error = refused("run")
     assert "train continue" not in error["fix"]

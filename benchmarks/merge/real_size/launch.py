@@ -108,7 +108,7 @@ def _judge_hour(swarm: Swarm, tally: Tally, hour: int) -> None:
 
 def _judge_traffic(swarm: Swarm, settled: dict[SimMachine, int], duration_s: float) -> None:
     blamed = [text for text in swarm.seen.problems.values() if any(words in text for words in BLAME)]
-    swarm.require(not blamed, "a member with a sound line and device was told to check them")
+    swarm.require(not blamed, "a warning blamed a member's sound line or device")
     if duration_s <= 0:
         return
     rates = [(sum(each.traffic) - settled[each]) / duration_s for each in swarm.machines]

@@ -1,4 +1,4 @@
-"""A public run that loses its founder, and whose volunteers are all off at times. Nobody types anything."""
+"""A public run that loses its founder, and whose volunteers are all off at times. No user intervenes."""
 
 from __future__ import annotations
 

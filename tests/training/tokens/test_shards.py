@@ -113,7 +113,7 @@ def test_plain_text_is_cut_between_lines(tmp_path, home, encoding):
     assert sorted("".join(texts).split("\n")) == sorted(story(1, 600).split("\n"))
 
 
-def test_small_data_is_read_alike_with_and_without_notes(tmp_path, home):
+def test_small_data_is_read_identically_with_and_without_notes(tmp_path, home):
     path = write(tmp_path, range(SMALL))
     new, old = Member(home, path), Member(home, DataLocation(path))
     assert type(new.reader) is not type(old.reader)

@@ -93,7 +93,7 @@ def test_conversations_after_text_bring_their_template(gossamer, home, tmp_path,
         assert Path("tuned/chat_template.jinja").exists() == has_conversations
 
 
-def test_a_run_and_its_export_continue_alike(gossamer, home, tmp_path):
+def test_a_run_and_its_export_continue_from_equal_weights(gossamer, home, tmp_path):
     run = make_run(tmp_path)
     store_text_run(home, run.base)
     spec, _, weights = continued(gossamer, home, run.data)

@@ -93,7 +93,7 @@ def test_two_stale_volunteers_go_on_from_the_later_of_their_merges(order):
     assert simulate(script, machines=4, spec=PUBLIC, step_s=3) == []
 
 
-def test_stale_members_do_not_wait_if_nobody_is_missing():
+def test_stale_members_do_not_wait_if_no_member_is_missing():
     async def script(world):
         await found(world)
         world.kill(0)
@@ -123,7 +123,7 @@ def test_founder_that_wakes_up_catches_up_before_it_merges():
     assert simulate(script, machines=3, spec=PUBLIC, step_s=3) == []
 
 
-def test_founder_that_finds_nobody_trains_alone_after_a_while():
+def test_founder_that_finds_no_member_trains_alone_after_a_while():
     async def script(world):
         await found(world)
         await world.leave(1)

@@ -66,7 +66,7 @@ def test_offer_that_only_another_branch_has_merged_is_not_merged_again(keys, dec
             world.kill(STRAYING)
             mode = sit_out(await world.start(STRAYING))
         for number in range(STRAYING) if decides else ():
-            world.pause(number)  # A side on which nobody trains leaves the combination to the other.
+            world.pause(number)  # A side that does not train leaves the combination to the other.
         world.network.heal()
         await until(lambda: len({each.node.mode.merge_host.head for each in world.machines}) == 1, 200)
         is_apart = False
