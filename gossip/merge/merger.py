@@ -550,7 +550,7 @@ class Merger:
             return False
         signers = {PeerId(each.peer) for each in self.head_record.acknowledgements} - {self._local}
         wait_s = self.attendance.fork_after_s if signers else self.attendance.absent_after_s
-        if signers and self.merges_behind > 1:
+        if signers and self.merges_behind > 1 and not self._swarm.heads():
             # This node may be the one that is offline. A branch would cost the others a download of the state.
             wait_s = max(wait_s, sum(self._shape.states) / self._limits.merge_bytes_per_s_min)
         has_waited = trio.current_time() - self._unavailable[1] > wait_s

@@ -161,8 +161,8 @@ class Combinations(BaseChecker):
 class ForkChoice(BaseChecker):
     """A member leaves its branch only for a reason that all records confirm.
 
-    The new head has all tokens of the old one, or strangers have refused that. A head is given up only if no healthy
-    member in reach holds its weights.
+    The new head has all tokens of the old one, or strangers have refused that, or it lacks only the last rotation
+    and is far longer. A head is given up only if no healthy member in reach holds its weights.
     """
 
     name = "fork-choice"
@@ -209,6 +209,8 @@ class ForkChoice(BaseChecker):
         ]
 
     def _lost_tokens(self, old: bytes, new: bytes) -> int:
-        if self.world.spec.distrusts_branches and self._graph.has_refused(new, old):
+        graph, spec = self._graph, self.world.spec
+        is_stub = graph.is_stub(old, beside=new, merges=spec.model_shards)
+        if spec.distrusts_branches and (is_stub or graph.has_refused(new, old)):
             return 0
-        return self._graph.lead(old, new)
+        return graph.lead(old, new)

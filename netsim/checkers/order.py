@@ -32,7 +32,7 @@ class Monotonic(BaseChecker):
     The incarnation also keeps increasing across every kind of stop and across disk damage, where the clock
     replaces the lost value. The head survives every stop unless a record was damaged. The count
     falls, and a finished run resumes, only when a node changes branches, which ``fork-choice`` checks.
-    With stewards, the merge points also go back with a rollback or a combination.
+    With stewards, the merge points also go back to such a branch, and with a rollback or a combination.
     """
 
     name = "monotonic"
@@ -44,6 +44,8 @@ class Monotonic(BaseChecker):
         self._participants: dict[int, int] = {}
         self._yielded_to: dict[int, int] = {}
         """The participants of the branch to which a machine has begun to yield."""
+        self._returned_to: dict[int, int] = {}
+        """The merge point of that branch."""
         self._counters: dict[int, tuple[int, int, int]] = {}
         self._published: dict[int, tuple[int, ...]] = {}
 
@@ -87,6 +89,7 @@ class Monotonic(BaseChecker):
 
     def _note_yield(self, number: int, branch: Sequence[CommittedRecord]) -> None:
         self._yielded_to[number] = branch[-1].record.participants_total if branch else 0
+        self._returned_to[number] = branch[-1].record.point if branch else 0
 
     def _forget_participants(self, number: int) -> None:
         self._participants[number] = self._yielded_to.pop(number)
@@ -106,7 +109,9 @@ class Monotonic(BaseChecker):
         number = machine.number
         now = node.mode.trainer.step, node.mode.schedule.points_passed, node.mode.merger.head_participants
         before = self._counters.get(number, now)
-        if now[1] < before[1] and self._may_be_rewound(node):
+        if now[1] < before[1] and (
+            now[1] == self._returned_to.pop(number, None) or self._may_be_rewound(node)
+        ):
             before = before[0], 0, before[2]
         for what, value, earlier in zip(("step", "merge points", "participants"), now, before, strict=True):
             if value < earlier:

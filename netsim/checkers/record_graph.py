@@ -5,8 +5,10 @@ from __future__ import annotations
 import statistics
 from collections import Counter, defaultdict
 from collections.abc import Iterator
+from itertools import islice
 
 from gossamer.gossip.merge.messages import MergeRecord
+from gossamer.gossip.merge.rules.fork_choice import DOMINANT_RATIO
 from gossamer.gossip.merge.rules.record import record_hash
 from gossamer.training.outer.unequal_steps import TOKEN_LEAD_AMONG_FRIENDS
 from gossamer.training.spec.run_spec import RunSpec
@@ -70,6 +72,12 @@ class RecordGraph:
             each.combines and each.combines.branch.record == branch and self.is_refusal(each)
             for each in records
         )
+
+    def is_stub(self, head: bytes, *, beside: bytes, merges: int) -> bool:
+        """Return whether only the last ``merges`` of ``head`` are not in the far longer branch ``beside``."""
+        earlier = next(islice(self._ancestry(head), merges, None), b"")
+        is_dwarfed = self.lead(beside, head) > DOMINANT_RATIO * self.lead(head, beside)
+        return is_dwarfed and not self.lead(earlier, beside)
 
     def lead(self, head: bytes, over: bytes) -> int:
         return (self.tokens[head] - self.tokens[over]).total()

@@ -286,7 +286,9 @@ class WeightsMode:
         if isinstance(self.trainer, ProgramHandle):
             return OpenEndedPace(self.node, self.trainer, self.schedule, shape)
         if self.rules.adaptive:
-            return AdaptivePace(self.node, self.trainer, self.schedule, shape)
+            return AdaptivePace(
+                self.node, self.trainer, self.schedule, shape, lambda: self.volunteering.is_stale
+            )
         return FixedPace(self.node, self.trainer, self.schedule)
 
     # --- commands and status ----------------------------------------------------------------------------------

@@ -27,7 +27,7 @@ from gossamer.gossip.merge.history.rivals import Rivals
 from gossamer.gossip.merge.messages import BranchHead, CommittedRecord
 from gossamer.gossip.merge.rules.blob_sizes import MergeShape
 from gossamer.gossip.merge.rules.combination import check_branch_head, refuses
-from gossamer.gossip.merge.rules.fork_choice import contains, decides_over, supersedes, voters_at
+from gossamer.gossip.merge.rules.fork_choice import contains, decides_over, dwarfs, supersedes, voters_at
 from gossamer.gossip.merge.rules.record import MergeRound, RecordRefused
 from gossamer.gossip.merge.rules.validation import check_committed, check_without_parent, has_majority
 from gossamer.p2p.transport import PeerId
@@ -151,13 +151,25 @@ class MergeCatchUp:
             self._note_rivals(peer, branch, heads)
 
     def _replaces_own(self, branch: Branch) -> bool:
-        """Return whether ``branch`` may be followed, and has all of this node's work or has refused it."""
+        """Return whether ``branch`` may be followed, and has all of this node's work or may do without it."""
         theirs = _head_of(branch[-1])
         if self._compliance.refusal([each.record for each in branch]):
             return False
         if refuses(branch, self._chain.head, self._shape.rules):
             return True
-        return supersedes(theirs, self._own) and not self._rivals.is_settled(theirs)
+        if self._rivals.is_settled(theirs):
+            return False
+        return supersedes(theirs, self._own) or self._is_stub_beside(theirs)
+
+    def _is_stub_beside(self, theirs: BranchHead) -> bool:
+        """Return whether this node's branch is too short to be worth a combination, which all would have to download.
+
+        A member that sleeps before its last merges have reached the others wakes up with such a branch.
+        """
+        if not self._shape.rules.distrusts_branches or not dwarfs(theirs, self._own):
+            return False
+        earlier = self._chain.records()[: -self._shape.rotation]
+        return not earlier or supersedes(theirs, _head_of(earlier[-1]))
 
     @property
     def _own(self) -> BranchHead:

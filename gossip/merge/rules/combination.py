@@ -20,7 +20,7 @@ from gossamer.gossip.merge.messages import (
 )
 from gossamer.gossip.merge.rules import work
 from gossamer.gossip.merge.rules.blob_sizes import MergeRules, MergeShape
-from gossamer.gossip.merge.rules.fork_choice import contains
+from gossamer.gossip.merge.rules.fork_choice import contains, dwarfs
 from gossamer.gossip.merge.rules.record import (
     MergeRound,
     check_ascending,
@@ -34,8 +34,6 @@ COMBINED_COUNT_MAX = 1 << 48
 """Limit on the height and total of a combined branch, so that a forged one cannot exhaust these counters."""
 WEIGHT_RATIO_MAX = 4
 """Among strangers, a rival weighs at most this many times the deciding branch, as a fast member does in a merge."""
-DOMINANT_RATIO = 16
-"""Capping a branch that is this many times as long wastes far more work than dropping the short one."""
 
 BranchVerdict = Kept | Literal["other-if-dominant"]
 """What the held-out losses favor. The last value means that the mean does no harm, but the rival alone is better."""
@@ -53,8 +51,7 @@ def kept_by(verdict: BranchVerdict, round_: MergeRound, branch: BranchHead) -> K
     """Return what to keep in ``round_``. This side may have merged more work since the evaluation."""
     if verdict != "other-if-dominant":
         return verdict
-    own_lead = work.lead(round_.work, branch.work)
-    return "other" if work.lead(branch.work, round_.work) > DOMINANT_RATIO * own_lead else "both"
+    return "other" if dwarfs(branch, round_.head) else "both"
 
 
 def combining_record(

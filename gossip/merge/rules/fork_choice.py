@@ -6,6 +6,9 @@ from gossamer.gossip.merge.messages import BranchHead, MergeRecord
 from gossamer.gossip.merge.rules.record import record_hash
 from gossamer.gossip.merge.rules.work import Work, lead, side_by_side
 
+DOMINANT_RATIO = 16
+"""Against a branch that is this many times as long, a mean wastes far more work than dropping the short one."""
+
 
 def outranks(participants: int, head: bytes, over_participants: int, over_head: bytes) -> bool:
     """Return whether ``head`` has more total participants or, failing that, the lower hash.
@@ -26,6 +29,10 @@ def supersedes(head: BranchHead, other: BranchHead) -> bool:
 
 def contains(head: BranchHead, other: BranchHead) -> bool:
     return head.record == other.record or supersedes(head, other)
+
+
+def dwarfs(head: BranchHead, other: BranchHead) -> bool:
+    return lead(head.work, other.work) > DOMINANT_RATIO * lead(other.work, head.work)
 
 
 def decides_over(head: MergeRecord, other: MergeRecord) -> bool:

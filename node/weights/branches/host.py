@@ -278,9 +278,7 @@ class NodeBranchHost:
 
     def _reason(self) -> str:
         if self._spec.distrusts_branches:
-            return (
-                "a run for strangers keeps a branch only if the voters can confirm that it improves the model"
-            )
+            return "a run for strangers keeps a branch only if it is long enough, and improves the model"
         return "averaging it with the other members' branch would clearly have harmed the model"
 
     async def _save_weights(self, tokens: int) -> KeptBranch:

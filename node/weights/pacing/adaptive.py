@@ -84,8 +84,14 @@ class AdaptivePace:
     """Implements ``Pace``."""
 
     def __init__(
-        self, node: Node[Mode], trainer: TrainerHandle, schedule: NodeSchedule, shape: MergeShape
+        self,
+        node: Node[Mode],
+        trainer: TrainerHandle,
+        schedule: NodeSchedule,
+        shape: MergeShape,
+        is_stale: Callable[[], bool],
     ) -> None:
+        self._is_stale = is_stale
         self._node = node
         self._contact = node.contact
         self._trainer = trainer
@@ -346,13 +352,16 @@ class AdaptivePace:
                 await self._node.changed.wait()
 
     def _limit_speed(self, swarm: SwarmPace, merger: Merger, *, is_new: bool) -> None:
-        """A steward knows how far the run is if it has just founded it, or has just merged with other members."""
+        """A steward knows how far the run is if it has just founded it, or has just merged with other members.
+
+        A merge that it ends or notices after a sleep is not new, and a limit from there would stop the others.
+        """
         head = merger.head_record
         if head is None:
             is_current = not self._node.options.has_joined
         else:
             peers = {each.peer for each in head.record.contributors}
-            is_shared = is_new and self._contact.local in peers and len(peers) > 1
+            is_shared = is_new and self._contact.local in peers and len(peers) > 1 and not self._is_stale()
             is_current = is_shared and not (head.record.absent or merger.rivals.members() or merger.is_behind)
         self.speed_limit.note_progress(swarm.progress.step)
         self.speed_limit.renew(

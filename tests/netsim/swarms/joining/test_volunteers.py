@@ -1,13 +1,17 @@
 """A volunteer in a public run waits instead of training on a branch that would be dropped."""
 
+from dataclasses import replace
+
 import pytest
 import trio
 
 from gossamer.gossip.membership.states import STUCK
+from gossamer.gossip.merge.history.chain import RECORDS
 from gossamer.netsim.checkers.base import Hook
 from gossamer.netsim.learners.quadratic import QuadraticProblem
 from gossamer.netsim.world.queries import have_one_head, head_of, height_of, wait_for_height
 from gossamer.netsim.world.world import stub_signer
+from gossamer.node.weights.pacing.speed_limit import RENEWAL_S
 from gossamer.node.weights.volunteering import ALONE_S, AWAY_S, SEARCH_PERIODS
 from gossamer.training.spec.defaults import for_strangers
 from tests.netsim.checked_world import merging_every, simulate, with_merge
@@ -15,6 +19,7 @@ from tests.sim.departures import contributors, height, until
 
 PUBLIC = for_strangers(merging_every(12, step_s=3))
 SEARCH_S = SEARCH_PERIODS * PUBLIC.merge.period_s
+LARGE = QuadraticProblem(dimension=1 << 15)
 
 
 async def found(world):
@@ -121,6 +126,79 @@ def test_founder_that_wakes_up_catches_up_before_it_merges():
         assert not has_forked(volunteer)
 
     assert simulate(script, machines=3, spec=PUBLIC, step_s=3) == []
+
+
+async def merge_without_delivery(world):
+    """Cut the only voter off from two volunteers, and let it decide one more merge."""
+    founder = await world.start(0)
+    await until(lambda: height(world, 0), 60)
+    volunteers = [await world.start(number, bootstrap=0) for number in (1, 2)]
+    await until(lambda: len(contributors(world, 0)) == 3, 90)
+    await trio.sleep(2)
+    world.fault_free_since_s = None
+    world.network.split(lambda peer: peer == founder.contact.local)
+    await until(lambda: height_of(founder) > height_of(volunteers[0]), 60)
+    return founder, volunteers
+
+
+def test_founder_that_slept_before_it_delivered_a_merge_gives_that_merge_up():
+    async def script(world):
+        founder, volunteers = await merge_without_delivery(world)
+        with world.asleep(0):
+            await until(lambda: height_of(volunteers[0]) > height_of(founder) + 20, 900)
+        world.network.heal()
+        await until(lambda: len(contributors(world, 1)) == 3, 120)
+        assert not any(map(has_forked, volunteers))
+        assert founder.mode.merge_host.progress.discarded.total() > 0
+
+    assert simulate(script, machines=3, spec=PUBLIC, step_s=3, problem=LARGE) == []
+
+
+def test_steward_that_ends_a_merge_after_a_sleep_does_not_hold_the_run_back_to_it():
+    async def script(world):
+        founder = await world.start(0)
+        await until(lambda: height(world, 0), 60)
+        volunteers = [await world.start(number, bootstrap=0) for number in (1, 2)]
+        await until(lambda: len(contributors(world, 0)) == 3, 90)
+        await trio.sleep(RENEWAL_S)
+        world.fault_free_since_s = None
+        await founder.mode.merge_chain().extended.wait()
+        await trio.sleep(2)
+        world.network.split(lambda peer: peer == founder.contact.local)
+        with world.asleep(0):
+            await trio.sleep(400)
+        await trio.sleep(1)
+        # With a large model, a step and the adoption of the last merge would still be under way.
+        founder.steps_per_s, founder.mode.pace._adopted_height = 1 / 3, 0
+        founder.changed.notify()
+        await trio.sleep(5)
+        world.network.heal()
+        point_max = founder.contact.stewardship.point_max(founder.mode.shape.rules.points)
+        assert point_max >= volunteers[0].mode.schedule.points_passed
+        await until(lambda: len(contributors(world, 1)) == 3, 120)
+        assert not any(map(has_forked, volunteers))
+
+    spec = for_strangers(PUBLIC, [stub_signer(1, 0).peer])
+    assert simulate(script, machines=3, spec=spec, step_s=3) == []
+
+
+def test_restarted_volunteers_soon_give_up_a_merge_that_neither_has_received():
+    async def script(world):
+        founder, _ = await merge_without_delivery(world)
+        for number in range(3):
+            world.kill(number)
+        path = f"{RECORDS}/{head_of(founder).hex()}"
+        for machine in world.machines[1:]:  # The record has arrived, but not its weights.
+            await machine.disk.write_atomic(path, await world.machines[0].disk.read(path))
+        await trio.sleep(AWAY_S)
+        world.network.heal()
+        nodes = [await world.start(number) for number in (1, 2)]
+        for merger in (node.mode.merger for node in nodes):  # A state would take days, as a large one does.
+            merger._limits = replace(merger._limits, merge_bytes_per_s_min=1)
+        await until(lambda: all(height_of(node) > height_of(founder) for node in nodes), 900)
+        assert not nodes[0].mode.merge_chain().holds(head_of(founder))
+
+    assert simulate(script, machines=3, spec=PUBLIC, step_s=3, problem=LARGE) == []
 
 
 def test_founder_that_finds_no_member_trains_alone_after_a_while():
@@ -243,5 +321,4 @@ def test_only_voter_serves_its_last_merge_until_a_volunteer_holds_it():
         assert head_of(volunteer) == head_of(founder)
         await until(lambda: not volunteer.mode.merger.is_behind, 1)
 
-    problem = QuadraticProblem(dimension=1 << 15)
-    assert simulate(script, machines=2, spec=PUBLIC, step_s=3, problem=problem) == []
+    assert simulate(script, machines=2, spec=PUBLIC, step_s=3, problem=LARGE) == []
