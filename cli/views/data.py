@@ -58,6 +58,7 @@ def _sequence_lines(title: str, sequence: ShownSequence) -> Iterator[Text]:
 def count_lines(counts: DataCounts, context: int) -> Iterator[str]:
     if counts.files:
         yield f"records    {counts.records:,} in {pluralize(counts.files, 'file')}"
+    yield from (f"{label:10} {text}" for label, text in (counts.corpus.rows() if counts.corpus else ()))
     yield f"tokens     {counts.tokens:,} for training, {counts.held_out_tokens:,} held out"
     if numbers := counts.held_out_records:
         more = ", ... (--json lists all)" if len(numbers) > RECORDS_LISTED else ""

@@ -46,6 +46,7 @@ def plan_facts(plan: RunPlan) -> dict[str, object]:
         facts["bytes_per_token"] = plan.teaching.bytes_per_token
     if plan.data:
         facts |= {"source": plan.data.source, "data": plan.data.description}
+        facts |= {"corpus": msgspec.to_builtins(plan.data.corpus)} if plan.data.corpus else {}
     if plan.context:
         facts |= _context_facts(plan.context)
     if plan.sizing:
@@ -70,6 +71,7 @@ def plan_lines(plan: RunPlan, request: RunRequest) -> list[str]:
         lines += _model_lines(plan.model, plan.spec, request)
     if plan.data:
         lines.append(f'data     {plan.data.description}: source = "{plan.data.source}"')
+        lines += [f"{label:<8} {text}" for label, text in _corpus_rows(plan)]
     if plan.context:
         lines += _context_lines(plan.context)
     if plan.sizing:
@@ -101,6 +103,7 @@ def summary_rows(plan: RunPlan, request: RunRequest) -> list[tuple[str, str]]:
         ("model", f"{plan.model.name or Path(str(request.model)).name} {method}, {parameters:,} parameters"),
         ("length", f"{steps}, {length.coverage()} with {pluralize(length.members, 'member')}"),
         ("time", f"{time}; set it with {_length_options(plan.spec)}"),
+        *_corpus_rows(plan),
         *_mix_rows(length),
         *_size_rows(plan),
     ]
@@ -118,6 +121,10 @@ def summary_rows(plan: RunPlan, request: RunRequest) -> list[tuple[str, str]]:
     if request.public and not request.name:
         rows.append(("name", f"{plan.spec.name}, which others see; set it with --name"))
     return rows + _privacy_rows(plan) + _warning_rows(plan)
+
+
+def _corpus_rows(plan: RunPlan) -> list[tuple[str, str]]:
+    return list(plan.data.corpus.rows()) if plan.data and plan.data.corpus else []
 
 
 def _privacy_rows(plan: RunPlan) -> list[tuple[str, str]]:

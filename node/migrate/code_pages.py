@@ -1,7 +1,7 @@
 """Lets a run of version 0.6.0 go on reading the files that it read as Windows-1252, or with damaged bytes.
 
 That version left out other code pages. A file is therefore read in this way only if the run shows that it was: by
-sharing the file, by the digest in its checkpoint, or by the records in its ledger. The other runs have token caches.
+sharing the file, by the digest in its checkpoint, by the records in its ledger, or by its token cache.
 """
 
 from __future__ import annotations
@@ -9,10 +9,12 @@ from __future__ import annotations
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import replace
+from pathlib import Path
 
 import numpy as np
 
 from gossamer.common.user_text import UndecodableText
+from gossamer.node.migrate.held_out import began_earlier, with_stored_held_out
 from gossamer.training.data.batches.corpus import Corpus, TextBatches
 from gossamer.training.data.documents import DataError, document_bytes
 from gossamer.training.data.files.encodings import READ_ERRORS, open_decompressed
@@ -32,11 +34,13 @@ from gossamer.training.privacy.ledger import Ledger
 from gossamer.training.spec.models import GptSpec
 from gossamer.training.spec.run_spec import RunSpec, run_id
 from gossamer.training.spec.sections import JsonlDataSpec, TextDataSpec
+from gossamer.training.tokens.dataset import has_cached_tokens
 
 
 def with_stored_encodings(
     location: DataLocation,
     spec: RunSpec,
+    run_folder: Path,
     part: tuple[int, int] | None,
     reading: Callable[[], ReadingState | None],
 ) -> DataLocation:
@@ -56,10 +60,16 @@ def with_stored_encodings(
             and (ledger := Ledger(location.privacy.ledger)).account(run_id(spec))
         ):
             return _private(location, ledger)
-        if isinstance(spec.model, GptSpec) and (state := reading()) and not is_sharded(source, location):
-            declared = _declared(location, _files(source, location))
-            if declared.encodings and _digest(source, declared, spec, part) == state.digest:
-                return declared
+        is_gpt = isinstance(spec.model, GptSpec)
+        if not began_earlier(run_folder, spec) or is_sharded(source, location, is_tokenized=not is_gpt):
+            return location
+        if not (declared := _declared(location, _files(source, location))).encodings:
+            return location
+        if not is_gpt:
+            return declared if has_cached_tokens(source, location) else location
+        if state := reading():
+            pinned = with_stored_held_out(declared, spec, run_folder)
+            return declared if _digest(source, pinned, spec, part) == state.digest else location
     return location
 
 

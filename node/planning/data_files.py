@@ -28,6 +28,7 @@ from gossamer.training.spec.sections import (
 
 if TYPE_CHECKING:
     from gossamer.node.planning.length_sample import LengthSample
+    from gossamer.training.data.corpus_check import CorpusFacts
     from gossamer.training.data.documents import Document
     from gossamer.training.data.loading.location import DataLocation
     from gossamer.training.data.loading.user_data import UserData
@@ -54,6 +55,7 @@ class DataSummary:
     """True if the counted documents are a sample of large data."""
     text_bytes: int = 0
     """An estimate for large data. Otherwise it covers the documents that were counted."""
+    corpus: CorpusFacts | None = None
 
     @property
     def is_plain_text(self) -> bool:
@@ -89,6 +91,13 @@ def inspect_data(path: Path, columns: Columns | None = None) -> DataSummary:
 
 def inspect_location(location: DataLocation, name: Path | None = None) -> DataSummary:
     """Like ``inspect_data``, for data that is on this machine. ``name`` is what the user called it."""
+    from gossamer.training.data.corpus_check import check_corpus
+
+    summary = _summarize(location, name)
+    return replace(summary, corpus=check_corpus(summary.source, location))
+
+
+def _summarize(location: DataLocation, name: Path | None) -> DataSummary:
     from gossamer.node.planning.length_sample import LengthSample
     from gossamer.training.data.documents import DataError
     from gossamer.training.data.loading.user_data import UserData

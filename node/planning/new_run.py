@@ -95,7 +95,7 @@ def _plan_job(request: RunRequest, config: NodeConfig, doing: Doing) -> RunPlan:
         plan_model = _plan_pretraining if tune.pretraining else _plan_fine_tune
         plan = plan_model(tune, request, location, data, config, doing)
         plan = replace(plan, warnings=text_warnings(plan.spec, tune.model.pretrained, data))
-    return replace(plan, data=DataFacts(data.source, data.description) if data else None)
+    return replace(plan, data=DataFacts(data.source, data.description, data.corpus) if data else None)
 
 
 def _plan_private(request: RunRequest, config: NodeConfig, doing: Doing) -> RunPlan:
@@ -111,7 +111,7 @@ def _plan_private(request: RunRequest, config: NodeConfig, doing: Doing) -> RunP
         check_room(request.testnet_nodes, config, tune.spec, tune.work)
     plan = _plan_fine_tune(tune, request, location, data, config, doing)
     warnings = text_warnings(plan.spec, tune.model.pretrained, data)
-    plan = replace(plan, data=DataFacts(data.source, data.description), warnings=warnings)
+    plan = replace(plan, data=DataFacts(data.source, data.description, data.corpus), warnings=warnings)
     return with_privacy_facts(plan, request, location, tune.model.pretrained)
 
 

@@ -13,6 +13,7 @@ from gossamer.node.planning.length import Length
 from gossamer.node.planning.model_sizes import FasterModel
 from gossamer.node.planning.step_size import Sizing
 from gossamer.node.planning.text_checks import PlanWarning
+from gossamer.training.data.corpus_check import CorpusFacts
 from gossamer.training.devices.unused_gpu import UnusedGpu
 from gossamer.training.spec.defaults import for_strangers
 from gossamer.training.spec.run_spec import RunSpec
@@ -46,6 +47,7 @@ class ModelFacts:
 class DataFacts:
     source: str
     description: str
+    corpus: CorpusFacts | None = None
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

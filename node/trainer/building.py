@@ -20,6 +20,7 @@ from gossamer.node.estimates.member_needs import Footprint
 from gossamer.node.home.config import NodeConfig
 from gossamer.node.home.folder import Home
 from gossamer.node.migrate.code_pages import with_stored_encodings
+from gossamer.node.migrate.held_out import with_stored_held_out
 from gossamer.node.runs.trained_precision import remember_precision
 from gossamer.node.runs.unfinished import (
     continue_reading,
@@ -39,12 +40,11 @@ from gossamer.node.trainer.other_ranks import Load, Loaded, raise_failure
 from gossamer.node.trainer.protocol import Prepare
 from gossamer.node.trainer.resumed_plan import plan_resuming
 from gossamer.training.data.files.remote import with_retries
-from gossamer.training.data.files.undecodable import UndecodableData
 from gossamer.training.data.loading.location import DataLocation, PrivacyAccount
 from gossamer.training.data.loading.user_data import UserData
 from gossamer.training.data.parsing.columns import Columns
 from gossamer.training.data.read_report import ReadReport
-from gossamer.training.data.shards.documents import FOLDER, ShardedData, Source, is_sharded
+from gossamer.training.data.shards.documents import FOLDER, ShardedData, is_sharded
 from gossamer.training.data.shards.sample import DataSample
 from gossamer.training.devices.selection import driver_name, resolve_device
 from gossamer.training.inner.data_parallel import LeadingTrainer, RankError
@@ -251,25 +251,19 @@ def check_data(data_folder: Path, config: NodeConfig, spec: RunSpec) -> None:
     if isinstance(spec.model, HuggingFaceSpec) and source != "stdlib" and is_available:
         location = data_location(data_folder, config, spec)
         if not is_sharded(source, location, is_tokenized=True):
-            _check_first_document(source, location)
+            next(UserData(source, location, ReadReport()).documents(ReadReport()))
         elif location.remote and not spec.model.files:  # The run has no id yet, and so no cache.
             DataSample.of(source, location, ReadReport())
         elif location.cache:
             with_retries(partial(ShardedData, source, location, location.cache / FOLDER, ReadReport()))
 
 
-def _check_first_document(source: Source, location: DataLocation) -> None:
-    try:
-        next(UserData(source, location, ReadReport()).documents(ReadReport()))
-    except UndecodableData:
-        if not (location.cache and location.cache.exists()):  # Cached tokens need no decoding.
-            raise
-
-
 def data_location(data_folder: Path, config: NodeConfig, spec: RunSpec) -> DataLocation:
     """Return where this node's data is. ``data_folder`` is the home's."""
-    reading = partial(last_reading, Home.at(data_folder), run_id(spec))
-    return with_stored_encodings(_configured_location(data_folder, config, spec), spec, config.part, reading)
+    home, location = Home.at(data_folder), _configured_location(data_folder, config, spec)
+    reading, run_folder = partial(last_reading, home, run_id(spec)), home.run_folder(run_id(spec))
+    location = with_stored_encodings(location, spec, run_folder, config.part, reading)
+    return with_stored_held_out(location, spec, run_folder)
 
 
 def _configured_location(data_folder: Path, config: NodeConfig, spec: RunSpec) -> DataLocation:

@@ -5,7 +5,7 @@ from collections import Counter
 from functools import partial
 from pathlib import Path
 
-from gossamer.training.data.documents import DataError
+from gossamer.training.data.documents import DataError, Text
 from gossamer.training.data.loading.location import DataLocation
 from gossamer.training.data.loading.user_data import UserData
 from gossamer.training.data.read_report import ReadReport
@@ -13,7 +13,13 @@ from gossamer.training.data.shards.documents import ShardedData
 
 
 def _whole(source, location, report):
-    return Counter(UserData(source, location, report).documents(report))
+    """Shards omit repeated training texts, which whole data loses only in its split."""
+    documents = Counter(UserData(source, location, report).documents(report))
+    readers = UserData(source, location, ReadReport()).plan.train
+    train = Counter(each for reader in readers for each in reader.documents(ReadReport(), required=False))
+    repeats = Counter({each: count - 1 for each, count in train.items() if isinstance(each, Text)})
+    report.documents -= repeats.total()
+    return documents - repeats
 
 
 def _sharded(source, location, report):

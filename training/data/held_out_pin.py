@@ -13,7 +13,6 @@ from msgspec import structs
 from gossamer.training.data.documents import Completion, Conversation, Document, Text, document_bytes
 from gossamer.training.data.files.fingerprints import content_of
 from gossamer.training.data.files.notes import read_note, write_note
-from gossamer.training.data.files.undecodable import UndecodableData
 from gossamer.training.data.loading.location import DataLocation
 from gossamer.training.data.loading.user_data import UserData
 from gossamer.training.data.read_report import ReadProgress, ReadReport
@@ -24,6 +23,7 @@ from gossamer.training.data.splits.held_out import (
     HeldOutSize,
     Passage,
     Split,
+    cut_around,
     passages_of,
 )
 from gossamer.training.data.splits.overlap import NO_OVERLAP, Overlap
@@ -46,8 +46,8 @@ class HeldOutPin(msgspec.Struct, frozen=True):
     conversations: list[Conversation]
     completions: list[Completion]
     overlap: Overlap = NO_OVERLAP
-    unseen: frozenset[int] = frozenset()
-    """The hashes of the held-out texts that shards must not train on."""
+    withheld: frozenset[int] = frozenset()
+    """The hashes of the held-out texts that must not be trained, in whatever document they are."""
 
     @classmethod
     def of(cls, content: bytes, whole_max: int, passages: Iterable[Passage]) -> HeldOutPin:
@@ -75,23 +75,15 @@ class HeldOutPin(msgspec.Struct, frozen=True):
         return tuple(text for text in texts if 2 * len(text) >= PASSAGE_CHARACTERS_MIN)[:SEARCHED_TEXTS_MAX]
 
     def held_keys(self) -> HeldKeys:
-        return HeldKeys(self.whole_max, tuple(passage.key for passage in self.passages()))
+        return HeldKeys(
+            self.whole_max, tuple(passage.key for passage in self.passages()), tuple(sorted(self.withheld))
+        )
 
 
 def with_pinned_held_out(source: Source, location: DataLocation) -> DataLocation:
     """Return the location of unsharded data, with the held-out records of its earlier versions. Raises DataError."""
-    if location.notes is None:
+    if not (location.notes or location.pins):
         return location
-    try:
-        return _pinned(source, location)
-    except (
-        UndecodableData
-    ):  # A token cache may make reading unnecessary. Otherwise the reader raises this again.
-        pin = _stored(location)
-        return replace(location, held_keys=pin.held_keys()) if pin else location
-
-
-def _pinned(source: Source, location: DataLocation) -> DataLocation:
     data = UserData(source, location, ReadReport())
     content, pin = content_of(data.files), _stored(location) or _inherited(location)
     if pin and pin.content == content:
@@ -103,8 +95,7 @@ def _pinned(source: Source, location: DataLocation) -> DataLocation:
     numbered = split.passages(data.documents(ReadReport()))
     held = [each for number, each in numbered if split.held_out[number] and number < split.validation_start]
     pin = HeldOutPin.of(content, split.whole_max, held)
-    unseen = frozenset(split.unseen.tolist())
-    _store(location, structs.replace(pin, overlap=split.overlap, unseen=unseen))
+    _store(location, structs.replace(pin, overlap=split.overlap, withheld=split.withheld))
     return location
 
 
@@ -129,7 +120,7 @@ def held_out_of(data: ShardedData) -> HeldOutPin:
     if not len(data.validation):
         if pin := _stored(location):
             return pin
-        if (pin := _inherited(location)) and _may_hold(data.train, pin):
+        if (pin := _inherited(location)) and _may_hold(data.train, pin, location.held_texts):
             _store(location, pin := _with_overlap(pin, data.train))
             return pin
     pin = _split_sample(data)
@@ -141,28 +132,27 @@ def held_out_of(data: ShardedData) -> HeldOutPin:
 def _split_sample(data: ShardedData) -> HeldOutPin:
     """Apply the rule for whole data to all shards, or to as many as are needed."""
     size = data.location.held_out
-    validation, _ = _sample(data.validation, size._replace(share=1))
-    train, scale = _sample(data.train, size._replace(share=0) if validation else size)
+    validation, _ = sample_of(data.validation, size._replace(share=1))
+    train, scale = sample_of(data.train, size._replace(share=0) if validation else size)
     split = Split.of(
         train,
         validation,
-        keep_repeats=data.has_records,
         size=size._replace(share=min(SAMPLE_SHARE_MAX, size.share * scale)),
     )
     is_held = split.evaluated(size.bytes_max) if validation else split.held_out
     held = [passage for number, passage in split.passages(train + validation) if is_held[number]]
-    # Validation files may ask for trained facts on purpose, so they withhold nothing.
-    unseen = frozenset(() if validation else split.unseen.tolist())
     return structs.replace(
-        HeldOutPin.of(data.content, split.whole_max, held), overlap=split.overlap, unseen=unseen
+        HeldOutPin.of(data.content, split.whole_max, held), overlap=split.overlap, withheld=split.withheld
     )
 
 
-def _sample(shards: Shards, size: HeldOutSize) -> tuple[list[Document], float]:
+def sample_of(
+    shards: Shards, size: HeldOutSize, report: ReadReport | None = None
+) -> tuple[list[Document], float]:
     """Return enough documents to hold out ``size`` of the data, and how many times as large the data is."""
     sample: list[Document] = []
     text, read, scale, progress = 0, 0.0, 1.0, ReadProgress("reading data")
-    for shard, documents in shards.first_shards(ReadReport()):
+    for shard, documents in shards.first_shards(report or ReadReport()):
         sample += documents
         progress.add(added := sum(len(document_bytes(each)) for each in documents))
         text, read = text + added, read + shards.size_of(shard)
@@ -174,11 +164,12 @@ def _sample(shards: Shards, size: HeldOutSize) -> tuple[list[Document], float]:
     return sample, scale
 
 
-def _may_hold(shards: Shards, pin: HeldOutPin) -> bool:
+def _may_hold(shards: Shards, pin: HeldOutPin, held_texts: tuple[str, ...]) -> bool:
     """Return False if a sample shows that the data is not a version of that from which ``pin`` was chosen."""
     keys, kinds = set(pin.held_keys().keys), set[type]()
     for shard, documents in shards.first_shards(ReadReport()):
-        if any(passage.key in keys for passage in passages_of(documents, pin.whole_max)):
+        passages = passages_of(cut_around(documents, held_texts, pin.whole_max), pin.whole_max)
+        if any(passage.key in keys for passage in passages):
             return True
         if (shard + 1) * max(len(keys), EXPECTED_MATCHES_MIN) >= EXPECTED_MATCHES_MIN * len(shards):
             return False
@@ -188,7 +179,7 @@ def _may_hold(shards: Shards, pin: HeldOutPin) -> bool:
 
 def _with_overlap(pin: HeldOutPin, shards: Shards) -> HeldOutPin:
     """Measure the overlap with the first shard, which is a lower bound, unless the pin prevents any more."""
-    if pin.unseen:
+    if pin.withheld:
         return pin
     held = {each.key: each.document for each in pin.passages()}
     first = passages_of(shards.documents(0, ReadReport()), pin.whole_max)
@@ -198,21 +189,26 @@ def _with_overlap(pin: HeldOutPin, shards: Shards) -> HeldOutPin:
 
 
 def _stored(location: DataLocation) -> HeldOutPin | None:
-    return read_note(_path(location), HeldOutPin) if location.notes else None
+    return read_note(pin_path(location), HeldOutPin) if location.notes or location.pins else None
 
 
 def _inherited(location: DataLocation) -> HeldOutPin | None:
-    pin = read_note(location.notes / INHERITED / _path(location).name, HeldOutPin) if location.notes else None
+    pin = (
+        read_note(location.notes / INHERITED / pin_path(location).name, HeldOutPin)
+        if location.notes
+        else None
+    )
     return pin and structs.replace(pin, content=b"")
 
 
 def _store(location: DataLocation, pin: HeldOutPin) -> None:
-    if location.notes and pin.passages():
-        write_note(_path(location), pin)
+    if (location.notes or location.pins) and pin.passages():
+        write_note(pin_path(location), pin)
 
 
-def _path(location: DataLocation) -> Path:
+def pin_path(location: DataLocation) -> Path:
     """Another column mapping gives other records, and a continued run may hold out another share."""
-    assert location.notes is not None
+    folder = location.notes or location.pins
+    assert folder is not None
     options = msgspec.msgpack.encode((location.columns.pairs, location.held_out))
-    return location.notes / f"{PREFIX}{blake3(options).hexdigest(8)}"
+    return folder / f"{PREFIX}{blake3(options).hexdigest(8)}"

@@ -52,8 +52,9 @@ class SkipReason(Enum):
         "files that only describe or prepare the data",
     )
     PACKED_COPY = "compressed copy of another file", "compressed copies of other files"
+    COPY = "copy of another file", "copies of other files"
     HELD_OUT_COPY = "copy of a validation or test file", "copies of validation or test files"
-    INDEX_TABLE = "index table of a Leipzig corpus", "index tables of a Leipzig corpus"
+    INDEX_TABLE = "index table without sentences", "index tables without sentences"
     TAR_ARCHIVE = "tar archive: unpack it with tar -xf", "tar archives: unpack them with tar -xf"
     UNREADABLE = "file that cannot be opened", "files that cannot be opened"
     DAMAGED = "damaged file", "damaged files"

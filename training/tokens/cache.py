@@ -163,7 +163,7 @@ def cached(
     """
     if origin:  # Neither kind of entry may count as a stale version of the other.
         data = b"by content " + data
-    names = [blake3(part).hexdigest()[:16] for part in (data, state, options)]
+    names = [_name_of(part) for part in (data, state, options)]
     if cache:
         return _open_or_make(cache, names, make, revision, origin)
     folder = Path(tempfile.mkdtemp(prefix="gossamer-tokens-"))
@@ -174,6 +174,14 @@ def cached(
         raise
     weakref.finalize(files.mappings_ended, shutil.rmtree, folder, ignore_errors=True)
     return files
+
+
+def has_entry(cache: Path, state: bytes) -> bool:
+    return any(cache.glob(f"*-{_name_of(state)}-*"))
+
+
+def _name_of(part: bytes) -> str:
+    return blake3(part).hexdigest()[:16]
 
 
 def _open_or_make(

@@ -26,7 +26,7 @@ from gossamer.training.data.loading.location import DataLocation
 from gossamer.training.data.loading.user_data import UserData
 from gossamer.training.data.read_report import ReadReport
 from gossamer.training.models.templates.chat_templates import ChatTemplate
-from gossamer.training.tokens.cache import TokenArrays, cached
+from gossamer.training.tokens.cache import TokenArrays, cached, has_entry
 from gossamer.training.tokens.cache_builder import write_tokens
 from gossamer.training.tokens.long_records import LongRecords, remedy
 from gossamer.training.tokens.packing import Integers, PackingPlan, concatenated_ranges, cut, grouped, pack
@@ -227,7 +227,7 @@ class TokenData:
             cached(
                 location.cache,
                 data=source.encode() + (os.fsencode(location.path.resolve()) if location.path else b""),
-                state=_content_of(files) if location.may_shard else _state_of(files),
+                state=_state(files, location),
                 origin=location.path if location.may_shard else None,
                 options=msgspec.msgpack.encode(options),
                 make=partial(write_tokens, user_data, report, encoder, held_out_bytes),
@@ -351,6 +351,16 @@ def _share(
     middles = np.cumsum(lengths) - lengths / 2
     inside = slice(*np.searchsorted(middles, [lengths.sum() * (k - 1) / n, lengths.sum() * k / n]))
     return starts[inside], lengths[inside]
+
+
+def has_cached_tokens(source: Literal["text", "jsonl"], location: DataLocation) -> bool:
+    """Return whether the files have been tokenized as they are now, with any options. Raises DataError."""
+    files = UserData(source, location, ReadReport()).files
+    return location.cache is not None and has_entry(location.cache, _state(files, location))
+
+
+def _state(files: list[DataFile], location: DataLocation) -> bytes:
+    return _content_of(files) if location.may_shard else _state_of(files)
 
 
 def _content_of(files: list[DataFile]) -> bytes:

@@ -126,6 +126,8 @@ class TokenRequest:
             f" about {float(f'{sequences.tokens:.2g}'):,.0f} {'tokens' if encoder else 'bytes'} to learn from,"
             f" {format_bytes(held_out.held_out_bytes)} held out"
         )
+        if repeats := data.train.repeats.count:
+            summary += f"; {pluralize(repeats, 'identical text')} dropped"
         if remarks := "; ".join(report.remarks()):
             summary += f"; up to the first excerpt: {remarks}"
         return MemberTokens(sequences, sample, held_out, summary, opened.length_warning())

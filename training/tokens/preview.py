@@ -12,6 +12,7 @@ import msgspec
 import numpy as np
 
 from gossamer.training.data.batches.corpus import standard_library
+from gossamer.training.data.corpus_check import CorpusFacts, check_corpus
 from gossamer.training.data.documents import (
     Document,
     RefusedDocument,
@@ -21,7 +22,7 @@ from gossamer.training.data.documents import (
 )
 from gossamer.training.data.loading.location import DataLocation
 from gossamer.training.data.loading.user_data import UserData
-from gossamer.training.data.read_report import ReadReport
+from gossamer.training.data.read_report import ReadReport, SkipReason
 from gossamer.training.data.record_keys import key_of
 from gossamer.training.data.shards.documents import is_sharded
 from gossamer.training.data.shards.layout import SAMPLE_SHARDS
@@ -89,6 +90,7 @@ class DataCounts(msgspec.Struct, frozen=True, kw_only=True):
     skipped: dict[str, int]
     ignored: dict[str, int]
     notes: list[str]
+    corpus: CorpusFacts | None = None
 
 
 def examples(
@@ -140,7 +142,7 @@ def count_tokens(
         report=report,
     )
     notes = [*data.template_remarks(encoder.template), *(data.length_warning(context) or ())]
-    return _counts(report, notes, **data.counts(context)._asdict())
+    return _counts(report, notes, _corpus(source, location), **data.counts(context)._asdict())
 
 
 def count_private_tokens(
@@ -152,7 +154,7 @@ def count_private_tokens(
     records.report.evaluated = [number for number, key in enumerate(keys, 1) if key in records.evaluated_keys]
     notes = [*records.data.template_remarks(encoder.template), *(records.length_warning or ())]
     sizes = records.data.counts(context)._replace(longest=records.longest, left_out=records.left_out)
-    return _counts(records.report, notes, **sizes._asdict())
+    return _counts(records.report, notes, None, **sizes._asdict())
 
 
 def count_bytes(source: Source, location: DataLocation) -> DataCounts:
@@ -167,7 +169,9 @@ def count_bytes(source: Source, location: DataLocation) -> DataCounts:
         split = data.split(report)
         sizes = split.sizes + data.has_records  # A newline follows each record.
         train, held_out = int(sizes[split.train].sum()), int(sizes[split.held_out].sum())
-    return _counts(report, [], tokens=train, trained_tokens=train, held_out_tokens=held_out)
+    return _counts(
+        report, [], _corpus(source, location), tokens=train, trained_tokens=train, held_out_tokens=held_out
+    )
 
 
 def _count_shards(
@@ -178,6 +182,7 @@ def _count_shards(
     notes: dict[str, None] = {}
     with open_outside_run(source, location, report) as data:
         tokenizer = ShardTokenizer(data, encoder or ByteEncoder(has_records=data.has_records), None)
+        report.skip(SkipReason.REPEAT, count=data.train.repeats.count)
         counted = min(SAMPLE_SHARDS, len(data.train)) if is_large else len(data.train)
         for shard in (tokenizer.shard(number, report) for number in range(counted)):
             sizes.update((counts := shard.counts(context))._asdict())
@@ -190,11 +195,15 @@ def _count_shards(
         held = set(tokenizer.pin.held_keys().keys)
         passages = passages_of(_documents(source, location), tokenizer.pin.whole_max)
         report.evaluated = sorted({passage.source + 1 for passage in passages if passage.key in held})
-    total = _counts(report, list(notes), **sizes)
+    total = _counts(report, list(notes), _corpus(source, location), **sizes)
     return msgspec.structs.replace(total, held_out_tokens=held_out, longest=longest if encoder else None)
 
 
-def _counts(report: ReadReport, notes: list[str], **sizes: int) -> DataCounts:
+def _corpus(source: Source, location: DataLocation) -> CorpusFacts | None:
+    return None if source == "stdlib" else check_corpus(source, location)
+
+
+def _counts(report: ReadReport, notes: list[str], corpus: CorpusFacts | None, **sizes: int) -> DataCounts:
     remarks = [
         remark for remark in report.remarks() if not remark.startswith(("left out:", "ignored fields:"))
     ]
@@ -205,6 +214,7 @@ def _counts(report: ReadReport, notes: list[str], **sizes: int) -> DataCounts:
         skipped=report.skipped_counts,
         ignored=dict(report.ignored),
         notes=[*remarks, *report.undecodable_files(), *notes],
+        corpus=corpus,
         **sizes,
     )
 

@@ -174,7 +174,7 @@ def _sizes(spec: RunSpec, count: int, *, has_validation: bool) -> tuple[float, i
 
 class _RecordFiles:
     def __init__(self, location: DataLocation, report: ReadReport) -> None:
-        data = UserData("jsonl", location, report)
+        data = UserData("jsonl", location, report, keeps_copies=True)  # An edit must not change the count.
         data.report_plan(report)
         self._location = location
         self._report = report

@@ -44,6 +44,9 @@ def divide(path, source="jsonl"):
         ("dev/train.jsonl", "dev/val.jsonl", "dev/test.jsonl"),
         ("wiki.train.raw", "wiki.valid.raw", "wiki.test.raw"),
         ("train/a.txt", "val/a.txt", "test/a.txt"),
+        ("train.de", "dev.de", "test.de"),
+        ("train.cs-en.cs", "valid.cs-en.cs", "test.cs-en.cs"),
+        ("train/a.zho_Hans", "dev/a.zho_Hans", "test/a.zho_Hans"),
     ],
 )
 def test_validation_is_held_out_and_test_is_left_out(tmp_path, names):
@@ -62,6 +65,7 @@ def test_validation_is_held_out_and_test_is_left_out(tmp_path, names):
         ("text", ["night_train.txt", "the_test.txt"]),
         ("text", ["notes.txt", "test.txt"]),
         ("text", ["train.py", "test.py", "test/fixture.py", "eval.py"]),
+        ("text", ["training.md", "testing.md"]),
     ],
 )
 def test_other_names_are_not_splits(tmp_path, source, names):
@@ -84,27 +88,30 @@ def test_validation_examples_that_are_trained_on_are_not_held_out(tmp_path):
     write(tmp_path / "train.jsonl", "aab")
     write(tmp_path / "valid.jsonl", "acc")
     train, held, summary = divide(tmp_path)
-    assert (train, held) == ([Text("a"), Text("a"), Text("b")], [Text("c")])
-    assert summary.endswith("1 validation example that is also training data, 1 duplicate")
+    assert (train, held) == ([Text("a"), Text("b")], [Text("c")])
+    assert summary.endswith("1 validation example that is also training data, 2 duplicates")
     write(tmp_path / "valid.jsonl", "")
-    assert divide(tmp_path)[:2] == ([Text("a"), Text("a")], [Text("b")])
+    assert divide(tmp_path)[:2] == ([Text("a")], [Text("b")])
 
 
-def test_repeated_records_keep_their_weight_in_new_runs(tmp_path):
-    texts = [f"record {number}" for number in range(100)]
-    write(tmp_path / "a.jsonl", texts)
-    before = divide(tmp_path)
-    stressed = before[1][0]
-    write(tmp_path / "a.jsonl", [*texts, *[stressed.text] * 9])
-    train, held, _ = divide(tmp_path)
+def test_programs_whose_suffix_is_also_a_language_are_not_splits(tmp_path):
+    for name in ("train", "test"):
+        write(tmp_path / f"{name}.pl", [f"my ${name} = 1;"])
+    assert "test" not in divide(tmp_path, "text")[2]
+
+
+def test_repeated_answers_keep_their_weight_and_are_never_trained_if_held_out(tmp_path):
+    def divided(numbers):
+        rows = (json.dumps({"prompt": f"Box {number}?", "completion": "Attic."}) for number in numbers)
+        (tmp_path / "a.jsonl").write_text("\n".join(rows))
+        train, held, _ = divide(tmp_path)
+        assert not set(train) & set(held)
+        return train, held
+
+    stressed = divided(range(100, 200))[1][0]
+    train, held = divided([*range(100, 200), *[stressed.prompt[4:-1]] * 9])
     assert (train.count(stressed), len(train) + len(held)) == (10, 109)
-    assert not set(train) & set(held)
-
-
-def test_copies_of_a_held_out_record_are_never_trained_on(tmp_path):
-    write(tmp_path / "a.jsonl", [f"record {number}" for number in range(100, 200)] * 3)
-    train, held, _ = divide(tmp_path)
-    assert (len(train), len(held), set(train) & set(held)) == (270, 10, set())
+    assert tuple(map(len, divided([*range(100, 200)] * 3))) == (270, 10)
 
 
 @pytest.mark.parametrize("open_writer", [pyarrow.ipc.new_stream, pyarrow.ipc.new_file])

@@ -33,7 +33,7 @@ def windows(chats, length, width=4):
 
 
 def split(documents, *validation):
-    return Split.of(documents, validation, keep_repeats=True, size=HeldOutSize(0.1, 32 << 10))
+    return Split.of(documents, validation, size=HeldOutSize(0.1, 32 << 10))
 
 
 def test_the_windows_of_a_chat_stay_on_one_side():
@@ -43,7 +43,7 @@ def test_the_windows_of_a_chat_stay_on_one_side():
     assert (result.overlap.trained, result.overlap.copies) == (0, pytest.approx(3, abs=0.1))
     assert 0.09 < result.held_out_share < 0.15
     random.Random(0).shuffle(documents)
-    assert set(split(documents).unseen) == set(result.unseen)
+    assert split(documents).withheld == result.withheld
 
 
 def test_the_windows_of_a_text_stay_on_one_side():

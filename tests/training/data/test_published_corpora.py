@@ -77,8 +77,8 @@ def test_the_founder_and_those_who_download_the_files_learn_only_the_texts(tmp_p
 
 def test_a_long_series_of_files_is_read_alike(tmp_path):
     count = SERIES_PROBES + 2
-    write(tmp_path, {f"wiki_{number}": LINES for number in range(count)})
-    assert learned(tmp_path) == sorted(count * TEXTS)
+    write(tmp_path, {f"wiki_{number}": LINES.splitlines()[number] for number in range(count)})
+    assert learned(tmp_path) == sorted(TEXTS[:count])
 
 
 @pytest.mark.parametrize(
@@ -130,12 +130,12 @@ def test_splits_are_found_under_any_suffix(tmp_path, names):
     ]
 
 
-@pytest.mark.parametrize(("stride", "share"), [(50, 1), (300, 0)])
+@pytest.mark.parametrize(("stride", "share"), [(50, 0.9), (300, 0)])
 def test_overlap_is_found_without_punctuation(stride, share):
     text = "".join(random.Random(0).choices("กขคงจฉชซญดตถทนบปผพมยรลวสหอ", k=30_000))
     windows = [Text(text[at : at + 300]) for at in range(0, len(text), stride)]
-    # The excerpt at the very beginning of a window is in no other.
-    assert Split.of(windows).overlap.trained == pytest.approx(share, abs=0.1)
+    # The excerpts at both ends of a window are in no other.
+    assert Split.of(windows).overlap.trained == pytest.approx(share, abs=0.05)
 
 
 def remarks(folder, source):
@@ -178,12 +178,63 @@ def test_the_only_training_file_is_learned_even_if_it_is_a_copy(tmp_path):
     assert "learned, although it is a copy" in remarks(tmp_path, "jsonl")
 
 
-def test_only_the_sentences_of_a_leipzig_corpus_are_learned(tmp_path):
-    sentences = "".join(f"{number}\t{text}" for number, text in enumerate(TEXTS)).encode()
-    tables = {f"vie_news_10K-{table}.txt": b"1\t2\t3\n" for table in ("words", "co_n", "inv_w", "sources")}
-    write(tmp_path, {"vie_news_10K-sentences.txt": sentences, **tables})
-    assert learned(tmp_path, "text") == ["".join(TEXTS)]
-    assert "4 index tables" in remarks(tmp_path, "text")
+@pytest.mark.parametrize(
+    "sentence", ["Việt Nam {}\n", "第{}个箱子在阁楼里。\n", "กล่องที่{}อยู่ในห้อง\n", "好{}\n"]
+)
+def test_only_the_sentences_of_a_leipzig_corpus_are_learned(tmp_path, sentence):
+    texts = [sentence.format(number) for number in range(20)]
+    files = {
+        "sentences.txt": "".join(f"{number}\t{text}" for number, text in enumerate(texts)),
+        "words.txt": "1\t的\t300\n2\tvà\t200\n3\tViệt Nam\t9\n4\t.\t7\n",
+        "word_pos_base.txt": "1\tboxes\tNOUN\tbox\n",
+        "co_n.txt": "1\t2\t3\t4.5\n",
+        "inv_so.txt": "1\t2\n",
+        "sources.txt": "1\thttps://a.example/news.html\t2020-01-01\n",
+        "import.sql": "USE news;\n",
+    }
+    write(tmp_path, {f"news_10K-{name}": text.encode() for name, text in files.items()})
+    assert learned(tmp_path, "text") == ["".join(texts)]
+    assert "5 index tables" in remarks(tmp_path, "text")
+
+
+def test_only_the_languages_of_a_parallel_corpus_are_learned(tmp_path):
+    ids = b"cy/2001/1.xml.gz\ten/2001/2.xml.gz\t1 2\t3\n" * 9
+    write(tmp_path, {"a.cy-en.cy": b"Blwch", "a.cy-en.en": b"Box", "a.cy-en.ids": ids, "LICENSE": b"Free"})
+    assert learned(tmp_path) == ["Blwch", "Box"]
+    assert "1 index table without sentences (a.cy-en.ids)" in remarks(tmp_path, "text")
+
+
+MEMORY = '<?xml version="1.0"?>\n<tmx><tu><seg>Blwch\nglas</seg></tu></tmx>\n'
+
+
+@pytest.mark.parametrize(
+    ("name", "data"),
+    [
+        ("a.tmx", MEMORY.encode()),
+        ("a.xliff", MEMORY.encode("utf-16")),
+        ("a.tmx.gz", gzip.compress(MEMORY.encode("utf-8-sig"))),
+        ("a.sgm", b'<refset>\n<seg id="1">Blwch</seg>\n</refset>\n'),
+        ("page", b"\n<!DOCTYPE html>\nBlwch\n"),
+    ],
+)
+def test_markup_is_left_out_under_any_name(tmp_path, name, data):
+    assert learned(write(tmp_path, {name: data, "story": b"A story"})) == ["A story"]
+    assert f"learn it as it is ({name})" in remarks(tmp_path, "text")
+
+
+@pytest.mark.parametrize(
+    ("name", "text"),
+    [
+        ("a.tmx.txt", MEMORY),
+        ("a.md", '<p align="center">\n</p>\n\n# Title\n\nText\n'),
+        ("a.en", "<s> A box </s>\n<s> A key </s>\n"),
+        ("a.txt", "1\tcmn\t你好！\n2\tcmn\t箱子在阁楼里\n"),
+        ("a.txt", "12\t3\tIn the beginning\n"),
+        ("a.txt", "blwch\tbox\tnoun\n"),
+    ],
+)
+def test_text_that_only_resembles_scaffolding_is_learned(tmp_path, name, text):
+    assert learned(write(tmp_path, {name: text.encode(), "story": b"A story"})) == sorted(["A story", text])
 
 
 @pytest.mark.parametrize(("name", "pack"), [("urlsf_subset00-1_data.xz", lzma.compress), ("data", bytes)])

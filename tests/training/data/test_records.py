@@ -193,7 +193,7 @@ def test_unused_fields_are_reported_once_per_record(record, ignored):
 
 
 def test_summary_counts_ignored_fields_and_is_bounded(tmp_path):
-    records = [{"text": "a", "id": number, f"key{number}": 1} for number in range(1000)]
+    records = [{"text": f"a{number}", "id": number, f"key{number}": 1} for number in range(1000)]
     summary = read(write_lines(tmp_path / "a.jsonl", records))[1].summary("")
     assert "ignored fields: id (1,000 records), key0 (1 record)" in summary
     assert summary.endswith("other fields (969 records)")

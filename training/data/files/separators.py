@@ -21,9 +21,12 @@ _WET_HEADER = re.compile(
     rf"|\A(?:(?:WARC-[A-Za-z-]+|Content-Type): [^\n]*\n)*Content-Length: \d+(?=\n\n)"
 )
 """Common Crawl's header of a page, or what a cut has left of it. A file's first record has only further fields."""
-_LINE_ID = re.compile(r"^\d+\t(?=[^\t\n]* [^\t\n]*$)", re.MULTILINE)
+LINE_ID = re.compile(r"^\d+\t(?=[^\t\n]*+$)(?=.*?[^\W\d])", re.MULTILINE)
+"""The number before a line of text, in any script."""
+NUMBERED = "the number before each line is not learned"
 NUMBERED_LINES_MIN = 20
 NUMBERED_SHARE_MIN = 0.9
+SEPARATOR_CHARACTERS_MAX = 4096
 
 
 def separated(text: Text, report: ReadReport) -> Iterator[Text]:
@@ -31,7 +34,13 @@ def separated(text: Text, report: ReadReport) -> Iterator[Text]:
     if (pages := _wet_pages(text, report)) is not None:
         yield from pages
     else:
-        yield from _between_markers(_without_line_ids(text, report), report)
+        yield from between_markers(_without_line_ids(text, report), report)
+
+
+def begins_with_separator(text: str) -> bool:
+    """Return whether the text before this part of a file has ended."""
+    start = "\n" + text[:SEPARATOR_CHARACTERS_MAX].lstrip("\n")
+    return bool(_SEPARATOR.match(start) or _WET_HEADER.match(start))
 
 
 def _wet_pages(text: Text, report: ReadReport) -> list[Text] | None:
@@ -54,14 +63,14 @@ def _without_line_ids(text: Text, report: ReadReport) -> Text:
     """Remove the number and the tab before each sentence, as in the Leipzig corpora."""
     if not text.text[:1].isdigit():
         return text
-    sentences, count = _LINE_ID.subn("", text.text)
+    sentences, count = LINE_ID.subn("", text.text)
     if count < max(NUMBERED_LINES_MIN, NUMBERED_SHARE_MIN * sentences.count("\n")):
         return text
-    report.note("the number before each line is not learned")
+    report.note(NUMBERED)
     return Text(sentences, ends=text.ends)
 
 
-def _between_markers(text: Text, report: ReadReport) -> Iterator[Text]:
+def between_markers(text: Text, report: ReadReport) -> Iterator[Text]:
     *parts, rest = _SEPARATOR.split("\n" + text.text)
     if not parts:
         yield text

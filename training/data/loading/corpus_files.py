@@ -9,7 +9,13 @@ from functools import lru_cache
 from pathlib import PurePath
 
 from gossamer.training.data.files.encodings import begins_like_text, content_head
-from gossamer.training.data.files.text_files import TOKEN_SUFFIXES, DataFile, uncompressed_name
+from gossamer.training.data.files.scaffolding import is_index_table
+from gossamer.training.data.files.text_files import (
+    REMEMBERED_FILES,
+    TOKEN_SUFFIXES,
+    DataFile,
+    uncompressed_name,
+)
 from gossamer.training.data.parsing.structured_files import StructuredFiles, format_of
 from gossamer.training.data.read_report import SkipReason
 from gossamer.training.data.splits.named_splits import is_named_like_prose
@@ -18,8 +24,6 @@ SERIES_PROBES = 8
 """Once this many numbered files have one format, the rest of their series is not opened. There may be thousands."""
 COMPANIONS_MAX = 8
 """More scripts and readmes than this are taken to be the data."""
-REMEMBERED_FILES = 1 << 16
-"""A command plans its reading several times, and this many files are opened only once for that."""
 
 _SIGNATURES = {
     ".json": re.compile(rb'(\xef\xbb\xbf)?\s*(\[\s*)?\{\s*"[^"\n]*"\s*:'),
@@ -28,11 +32,8 @@ _SIGNATURES = {
 }
 _COMPANION = re.compile(
     r"(readme|licen[cs]e|copying|notice|citation|changelog|requirements|(md5|sha\d+|check)sums?)([-_.].*)?"
-    r"|.*\.(py|sh|ipynb|ya?ml|md5|sha256)",
+    r"|.*\.(py|sh|sql|ipynb|ya?ml|md5|sha256)",
     re.IGNORECASE,
-)
-_LEIPZIG_TABLE = re.compile(
-    r"(.*)-(words|word_pos_base|co_n|co_s|inv_w|inv_so|sources|meta|import)\.(txt|sql)"
 )
 _NUMBER = re.compile(r"\d+")
 
@@ -78,26 +79,17 @@ def packed_copies(files: list[DataFile]) -> dict[DataFile, SkipReason]:
     }
 
 
-def index_tables(files: list[DataFile]) -> dict[DataFile, SkipReason]:
-    """Return the word lists and indexes that come with the sentences of a Leipzig corpus."""
-    names = {uncompressed_name(file.name) for file in files}
-    return {
-        file: SkipReason.INDEX_TABLE
-        for file in files
-        if (table := _LEIPZIG_TABLE.fullmatch(uncompressed_name(file.name)))
-        and f"{table[1]}-sentences.txt" in names
-    }
-
-
 def companions(
     files: list[DataFile], holds_records: Callable[[DataFile], bool]
 ) -> dict[DataFile, SkipReason]:
-    """Return the few readmes and scripts that come with a larger amount of records or token ids."""
+    """Return the few readmes and scripts that come with a larger amount of records, token ids or index tables."""
     found = [file for file in files if _COMPANION.fullmatch(file.path.name) and not holds_records(file)]
     if not 0 < len(found) <= COMPANIONS_MAX:
         return {}
     corpus_bytes = sum(
-        file.size for file in files if file.name.endswith(TOKEN_SUFFIXES) or holds_records(file)
+        file.size
+        for file in files
+        if file.name.endswith(TOKEN_SUFFIXES) or holds_records(file) or is_index_table(file)
     )
     return (
         dict.fromkeys(found, SkipReason.COMPANION) if corpus_bytes > sum(file.size for file in found) else {}

@@ -21,6 +21,8 @@ class DataLocation:
     columns: Columns = NO_COLUMNS
     encodings: tuple[tuple[str, str], ...] = ()
     """The ``DataFile.encoding`` of some files, by their names."""
+    omitted: tuple[str, ...] = ()
+    """The names of files that this run does not read."""
     plain_completions: bool = False
     """The member's setting of that name."""
     held_out: HeldOutSize = A_TENTH
@@ -35,6 +37,8 @@ class DataLocation:
     """The files that ``path`` lists, if they stay on a server."""
     notes: Path | None = None
     """The folder in which a run notes what it has read and held out, if its data may change."""
+    pins: Path | None = None
+    """The folder that pins the held-out records of a run without ``notes``, if it has one."""
     held_keys: HeldKeys | None = None
     held_texts: tuple[str, ...] = ()
     """The held-out passages of long texts, if an edit has moved the places where those would be cut."""

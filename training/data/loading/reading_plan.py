@@ -8,11 +8,10 @@ from pathlib import Path
 from typing import Literal, NamedTuple, TypeAlias
 
 from gossamer.training.data.files.encodings import begins_like_text
-from gossamer.training.data.files.markup import markup_files
+from gossamer.training.data.files.scaffolding import is_index_table, markup_files
 from gossamer.training.data.files.text_files import DataFile, TextFiles
 from gossamer.training.data.loading.corpus_files import (
     companions,
-    index_tables,
     is_prose,
     packed_copies,
     with_formats,
@@ -23,7 +22,7 @@ from gossamer.training.data.parsing.structured_files import StructuredFiles, fil
 from gossamer.training.data.prepared.files import PreparedFiles, is_prepared
 from gossamer.training.data.prepared.lines import RECORDS, TEXTS
 from gossamer.training.data.read_report import SkipReason
-from gossamer.training.data.splits.copies import identical_files
+from gossamer.training.data.splits.copies import first_copies
 from gossamer.training.data.splits.named_splits import NamedSplits, find_splits, without_saved_metadata
 
 Reader: TypeAlias = StructuredFiles | TextFiles | PreparedFiles
@@ -53,7 +52,12 @@ class ReadingPlan(NamedTuple):
 
 
 def plan_reading(
-    source: Literal["text", "jsonl"], root: Path, files: list[DataFile], columns: Columns
+    source: Literal["text", "jsonl"],
+    root: Path,
+    files: list[DataFile],
+    columns: Columns,
+    *,
+    keeps_copies: bool = False,
 ) -> ReadingPlan:
     """Plan how to read ``files``. Raises DataError if none of them is training data."""
 
@@ -81,13 +85,17 @@ def plan_reading(
     files = list(with_formats(without_saved_metadata(files), records([])))
     left_out = packed_copies(files) | (companions(files, holds_records) if source == "text" else {})
     splits = find_splits([file for file in files if file not in left_out], holds_records)
-    unwanted = _unwanted(splits)
+    unwanted = _unwanted(splits, source)
     if len(unwanted) < len(splits.train):
         splits = splits._replace(train=[file for file in splits.train if file not in unwanted])
         left_out, unwanted = left_out | unwanted, {}
     markup = [file for file in markup_files(splits.train) if source == "text" and not holds_records(file)]
     skips_markup = root.is_dir()  # A file that the user names is meant.
     skipped = set(markup if skips_markup else ())
+    if not keeps_copies:
+        copies = _copies([file for file in splits.train if file not in skipped], source)
+        splits = splits._replace(train=[file for file in splits.train if file not in copies])
+        left_out |= copies
     misnamed = {}
     notes = [("held out", file.name) for file in splits.validation]
     notes += [(LEARNED_ANYWAY[reason], file.name) for file, reason in unwanted.items()]
@@ -135,10 +143,29 @@ def reads_records(reader: Reader) -> bool:
     )
 
 
-def _unwanted(splits: NamedSplits) -> dict[DataFile, SkipReason]:
+def _unwanted(splits: NamedSplits, source: Literal["text", "jsonl"]) -> dict[DataFile, SkipReason]:
     """Return the files of the training split that should not be learned."""
-    copies = identical_files(splits.train, splits.validation + splits.test)
-    return index_tables(splits.train) | dict.fromkeys(copies, SkipReason.HELD_OUT_COPY)
+    held = splits.validation + splits.test
+    firsts, originals = first_copies(held + splits.train) if held else {}, set(held)
+    copies = [file for file in splits.train if firsts.get(file) in originals]
+    tables = [
+        file for file in splits.train if source == "text" and not file_format(file) and is_index_table(file)
+    ]
+    return dict.fromkeys(tables, SkipReason.INDEX_TABLE) | dict.fromkeys(copies, SkipReason.HELD_OUT_COPY)
+
+
+def _copies(files: list[DataFile], source: Literal["text", "jsonl"]) -> dict[DataFile, SkipReason]:
+    """Of identical files that would be read alike, the one with the shortest name counts."""
+    by_format: dict[str | None, list[DataFile]] = {}
+    for file in sorted(files, key=lambda file: len(file.name)):
+        if (kind := file_format(file)) or source == "text":
+            by_format.setdefault(kind, []).append(file)
+    copies = (file for alike in by_format.values() for file in first_copies(alike))
+    return {
+        file: SkipReason.COPY
+        for file in copies
+        if file_format(file) or begins_like_text(file.path, file.size)
+    }
 
 
 def suitable_source(root: Path, files: list[DataFile], columns: Columns) -> Literal["text", "jsonl"]:

@@ -20,13 +20,25 @@ from gossamer.training.data.read_report import (
 from gossamer.training.data.splits.held_out import Split, cut_around
 
 READER_VERSION = 5
-"""Part of the keys of token caches and of the digests of large data, on which the members of a run must agree."""
+"""Part of the digests of large data, on which the members of a run must agree."""
+CACHE_VERSION = 6
+"""Part of the keys of token caches. Raise it when some files give other documents, or another split."""
 
 
 class UserData:
-    """The user's files as a re-readable source of documents. Raises DataError if no path is set."""
+    """The user's files as a re-readable source of documents. Raises DataError if no path is set.
 
-    def __init__(self, source: Literal["text", "jsonl"], location: DataLocation, report: ReadReport) -> None:
+    With ``keeps_copies``, whether a file is read does not depend on the content of the other training files.
+    """
+
+    def __init__(
+        self,
+        source: Literal["text", "jsonl"],
+        location: DataLocation,
+        report: ReadReport,
+        *,
+        keeps_copies: bool = False,
+    ) -> None:
         if location.path is None:
             raise DataError(
                 "this run learns from each member's own data, and no path to yours is set",
@@ -40,24 +52,25 @@ class UserData:
         self.files = prepared_files(location.path) or find_files(location.path, location.exclude, report)
         if encodings := dict(location.encodings):
             self.files = [file._replace(encoding=encodings.get(file.name)) for file in self.files]
-        self._source = source
+        if omitted := set(location.omitted):
+            self.files = [file for file in self.files if file.name not in omitted]
+        self._source, self._keeps_copies = source, keeps_copies
         self.location = location
 
     @property
     def has_records(self) -> bool:
-        return any(map(reads_records, self._plan.train))
+        return any(map(reads_records, self.plan.train))
 
     @property
     def misnamed(self) -> dict[str, str]:
         """The text files that hold conversations, each with the suffix under which it would be read as such."""
-        return self._plan.misnamed
+        return self.plan.misnamed
 
     @property
     def options(self) -> tuple[object, ...]:
         """What decides the documents, apart from the files. It is part of the key of a token cache."""
         location = self.location
-        held = location.held_keys or ("unseen",)
-        return READER_VERSION, location.columns.pairs, location.held_out, location.context, *held
+        return CACHE_VERSION, location.columns.pairs, location.held_out, location.context, location.held_keys
 
     def documents(self, report: ReadReport) -> Iterator[Document]:
         """Yield the training documents, and then those of any validation files. Raises DataError."""
@@ -66,8 +79,8 @@ class UserData:
 
     def readers(self) -> Iterator[tuple[Literal["train", "validation"], Reader]]:
         """Yield the readers of each split, in reading order."""
-        yield from (("train", reader) for reader in self._plan.train)
-        yield from (("validation", reader) for reader in self._plan.validation)
+        yield from (("train", reader) for reader in self.plan.train)
+        yield from (("validation", reader) for reader in self.plan.validation)
 
     def split(
         self, report: ReadReport, watch: Callable[[Iterator[Document]], Iterator[Document]] = iter
@@ -76,7 +89,6 @@ class UserData:
         split = Split.of(
             _with_progress(watch(self._limited(self._train(report)))),
             _with_progress(watch(self._limited(self._validation(report)))),
-            keep_repeats=self.has_records,
             size=self.location.held_out,
             pinned=self.location.held_keys,
         )
@@ -89,9 +101,11 @@ class UserData:
 
     def report_plan(self, report: ReadReport) -> None:
         """Note how the files are read, and which are not."""
-        plan = self._plan
+        plan = self.plan
         for what, name in plan.notes:
             report.note(what, name)
+        for name in self.location.omitted:
+            report.note("not held out, because this run has trained on it", name)
         for file in plan.markup:
             if plan.skips_markup:
                 report.skip(SkipReason.MARKUP, file.name)
@@ -105,17 +119,19 @@ class UserData:
     def _train(self, report: ReadReport) -> Iterator[Document]:
         self.report_plan(report)
         keys, texts = self.location.held_keys, self.location.held_texts
-        for number, reader in enumerate(self._plan.train):
+        for number, reader in enumerate(self.plan.train):
             documents = reader.documents(report, required=number == 0)
             yield from cut_around(documents, texts, keys.whole_max) if keys and texts else documents
 
     def _validation(self, report: ReadReport) -> Iterator[Document]:
-        for reader in self._plan.validation:
+        for reader in self.plan.validation:
             yield from reader.documents(report, required=False)
 
     @cached_property
-    def _plan(self) -> ReadingPlan:
-        return plan_reading(self._source, self.root, self.files, self.location.columns)
+    def plan(self) -> ReadingPlan:
+        return plan_reading(
+            self._source, self.root, self.files, self.location.columns, keeps_copies=self._keeps_copies
+        )
 
 
 def _with_progress(documents: Iterator[Document]) -> Iterator[Document]:

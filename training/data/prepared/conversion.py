@@ -10,6 +10,7 @@ import io
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import replace
 from functools import lru_cache
+from itertools import chain, pairwise
 from operator import attrgetter
 from typing import Annotated, Any, Literal, NamedTuple
 
@@ -28,9 +29,9 @@ from gossamer.training.data.parsing.structured_files import PROBE_BYTES, Structu
 from gossamer.training.data.prepared.lines import RECORDS, TEXTS, line_of, lines_in_parts, lines_of_texts
 from gossamer.training.data.read_report import ReadReport
 from gossamer.training.data.shards.documents import Source, is_sharded
-from gossamer.training.data.shards.layout import RECORD_PIECE_BYTES, TEXT_PIECE_BYTES, Extent
+from gossamer.training.data.shards.layout import RECORD_PIECE_BYTES, Extent
 from gossamer.training.data.shards.lines import whole_lines
-from gossamer.training.data.shards.pieces import PieceReader
+from gossamer.training.data.shards.pieces import END, PieceReader
 from gossamer.training.data.shards.sources import TEXT, SourceFile, local_sources
 
 BATCH_BYTES, BATCH_DOCUMENTS = 1 << 20, 1024
@@ -111,8 +112,10 @@ def _large_file(
 def _text_pieces(file: SourceFile, location: DataLocation, report: ReadReport) -> Iterator[Document]:
     extent = Extent(file, 0, 1)
     reader = PieceReader(extent, None, location)
-    for pieces in _ranges(extent.pieces, BATCH_BYTES // TEXT_PIECE_BYTES):
-        yield from reader.documents(pieces)
+    texts = (document for _, _, document in reader.numbered(range(extent.pieces)))
+    for text, following in pairwise(chain(texts, [None])):
+        if isinstance(text, Text) and text is not END:
+            yield Text(text.text) if following is END else text
     if reader.tally.used:
         reader.tally.check()
     report.add(reader.report.counts())

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 from itertools import accumulate
 from pathlib import Path
 from typing import Literal
@@ -12,17 +13,18 @@ import msgspec
 from blake3 import blake3
 
 from gossamer.common.formatting import format_bytes
-from gossamer.training.data.documents import DataError, Document
+from gossamer.training.data.documents import DataError, Document, Text
 from gossamer.training.data.files.encodings import READ_ERRORS
 from gossamer.training.data.files.fingerprints import total_size
 from gossamer.training.data.files.notes import encode_note, read_note
 from gossamer.training.data.loading.location import DataLocation
-from gossamer.training.data.loading.user_data import UserData, bounded
+from gossamer.training.data.loading.user_data import CACHE_VERSION, UserData, bounded
 from gossamer.training.data.parsing.record_tally import NoExamples
 from gossamer.training.data.read_report import ReadProgress, ReadReport, log
 from gossamer.training.data.shards.downloads import with_divided_json
 from gossamer.training.data.shards.layout import Extent, ShardLayout
-from gossamer.training.data.shards.pieces import PieceReader
+from gossamer.training.data.shards.pieces import END, PieceReader
+from gossamer.training.data.shards.repeats import Fragment, Repeats, find_repeats
 from gossamer.training.data.shards.review import FileReview
 from gossamer.training.data.shards.sources import (
     TEXT,
@@ -33,6 +35,7 @@ from gossamer.training.data.shards.sources import (
 )
 from gossamer.training.data.shards.store import ShardStore
 from gossamer.training.data.shards.unpacking import UnpackingNotes, row_group_bytes, unpack
+from gossamer.training.spec.shared_data import SOURCES_MAX
 
 TOKENIZED_WHOLE_BYTES_MAX = 4 << 20
 """Data up to this size is tokenized before the first step."""
@@ -41,12 +44,19 @@ READ_WHOLE_BYTES_MAX = 64 << 20
 SHARD_TEXT_BYTES_MAX = 512 << 20
 SEARCHED_SHARDS_MAX = 64
 """At most this many shards are read to find the first documents, or the held-out ones."""
+COMPARED_BYTES_MAX = 4 << 30
+"""Up to this size, all files are read before the first step, to find repeated texts."""
+ANSWERS_PROBED = 100
+"""A file that begins with this many conversations or pairs is not searched for texts."""
 DOWNLOADS_AT_ONCE = 8
 DOWNLOADING = "downloading data"
 FOLDER = "shards"
 """Their place in a token cache."""
 
 Source = Literal["text", "jsonl"]
+
+_found_repeats: dict[str, Repeats] = {}
+"""Those of the last few sources. A command opens its data several times, and has no cache on disk."""
 
 
 def is_sharded(source: str, location: DataLocation, *, is_tokenized: bool = False) -> bool:
@@ -56,6 +66,10 @@ def is_sharded(source: str, location: DataLocation, *, is_tokenized: bool = Fals
     if not location.may_shard or source not in ("text", "jsonl"):
         return False
     data = UserData("text" if source == "text" else "jsonl", location, ReadReport())
+    return is_large(data, is_tokenized=is_tokenized)
+
+
+def is_large(data: UserData, *, is_tokenized: bool) -> bool:
     limit = TOKENIZED_WHOLE_BYTES_MAX if is_tokenized else READ_WHOLE_BYTES_MAX
     if (
         total_size([file for split, reader in data.readers() if split == "train" for file in reader.files])
@@ -74,6 +88,8 @@ def samples_folder(location: DataLocation) -> Path | None:
 class Shards:
     """The shards of one split. All methods raise GossamerError."""
 
+    reader = PieceReader
+
     def __init__(self, files: Sequence[SourceFile], location: DataLocation, store: ShardStore) -> None:
         self.files = files
         self._layout = ShardLayout(files, row_group_bytes(files, store))
@@ -86,6 +102,8 @@ class Shards:
         self.review = FileReview(files, location)
         self._first = 0
         """The shard of the layout that has the number 0."""
+        self.repeats = Repeats()
+        self._first_pieces: dict[Extent, int] = {}
 
     def __len__(self) -> int:
         return len(self._layout)
@@ -94,6 +112,11 @@ class Shards:
     def is_quick_to_read(self) -> bool:
         """Whether all shards can be read, though not tokenized, before the first step."""
         return self._location.remote is None and self.size <= READ_WHOLE_BYTES_MAX // 4
+
+    @property
+    def is_compared(self) -> bool:
+        """Whether all of the data can be searched for repeated texts."""
+        return self._location.remote is None and self.size <= COMPARED_BYTES_MAX
 
     def size_of(self, shard: int) -> float:
         return self._layout.size_of((self._first + shard) % len(self))
@@ -119,6 +142,52 @@ class Shards:
                 return
         raise self.review.why_empty(report)
 
+    def drop_repeats(self) -> None:
+        """Read all files, unless the result is cached. From now on, a text is only in the shard of its first copy."""
+        extents = self._layout.extents()
+        starts = accumulate((each.pieces for each in extents), initial=0)
+        self._first_pieces = dict(zip(extents, starts, strict=False))
+        facts = [
+            (self._name_of(each), each.pieces, each.file.local and each.file.local.encoding)
+            for each in extents
+        ]
+        name = f"{blake3(msgspec.msgpack.encode([CACHE_VERSION, facts])).hexdigest(16)}.repeats"
+
+        def write(path: Path) -> None:
+            progress = ReadProgress("looking for repeated texts", self.size)
+            fragments = (self._fragments(each, progress) for each in extents)
+            path.write_bytes(encode_note(_found_repeats.get(name) or find_repeats(fragments, path.parent)))
+
+        self.repeats = _found_repeats[name] = self._store.note(name, write, Repeats)
+        if len(_found_repeats) > SOURCES_MAX:
+            del _found_repeats[next(iter(_found_repeats))]
+
+    def _fragments(self, extent: Extent, progress: ReadProgress) -> Iterator[Fragment]:
+        """The shards report what cannot be read."""
+        first, is_cut, has_texts, done = self._first_pieces[extent], extent.file.is_plain_text, False, 0
+        piece_bytes = len(extent.used_bytes) // max(1, extent.pieces)
+        with suppress(NoExamples, *READ_ERRORS):
+            reader = self.reader(extent, self._unpacked(extent)[0], self._location)
+            for count, (piece, _, document) in enumerate(reader.numbered(range(extent.pieces))):
+                if not (has_texts := has_texts or isinstance(document, Text)) and count >= ANSWERS_PROBED:
+                    break
+                if piece > done:
+                    progress.add((piece - done) * piece_bytes)
+                    done = piece
+                yield first + piece, document, is_cut
+        progress.add((extent.pieces - done) * piece_bytes)
+        if not extent.file.is_read_in_place:
+            self._store.trim()
+
+    def _without_repeats(
+        self, extent: Extent, numbered: Iterator[tuple[int, int, Document]]
+    ) -> Iterator[Document]:
+        first = self._first_pieces.get(extent, 0)
+        for piece, number, document in numbered:
+            is_repeat = isinstance(document, Text) and self.repeats.has(first + piece, number)
+            if document is not END and not is_repeat:
+                yield document
+
     def _documents(self, shard: int, report: ReadReport) -> Iterator[Document]:
         pieces = {
             each: numbers
@@ -133,8 +202,8 @@ class Shards:
             for extent, future in futures.items():
                 try:
                     path, notes = future.result()
-                    reader = PieceReader(extent, path, self._location)
-                    documents = _bounded(reader.documents(pieces[extent]))
+                    reader = self.reader(extent, path, self._location)
+                    documents = _bounded(self._without_repeats(extent, reader.numbered(pieces[extent])))
                 except (NoExamples, *READ_ERRORS) as error:
                     self.review.note_failure(extent, error)
                     continue
@@ -200,19 +269,26 @@ def _bounded(documents: Iterator[Document]) -> list[Document]:
     return list(bounded(documents, SHARD_TEXT_BYTES_MAX, too_large))
 
 
+def stored_sources(
+    data: UserData | None, location: DataLocation, folder: Path, report: ReadReport
+) -> tuple[list[SourceFile], ShardStore]:
+    """Return the files of ``data``, or else the streamed ones, and their cache in ``folder``. Raises GossamerError."""
+    store = ShardStore(folder, fallback=samples_folder(location))
+    if data:
+        return local_sources(data, report), store
+    assert location.remote is not None
+    return with_divided_json(remote_sources(location.remote), store, READ_WHOLE_BYTES_MAX), store
+
+
 class ShardedData:
     """The user's data as shards, which are cached in ``folder``. Raises GossamerError."""
 
     def __init__(self, source: Source, location: DataLocation, folder: Path, report: ReadReport) -> None:
         remote = location.remote
-        files = (
-            remote_sources(remote) if remote else local_sources(UserData(source, location, report), report)
-        )
+        data = None if remote else UserData(source, location, report)
+        files, self.store = stored_sources(data, location, folder, report)
         report.files = len(files)
         self.location = location
-        self.store = ShardStore(folder, fallback=samples_folder(location))
-        if remote:
-            files = with_divided_json(files, self.store, READ_WHOLE_BYTES_MAX)
         self.train, self.validation = (
             Shards([file for file in files if file.split == split], location, self.store)
             for split in ("train", "validation")
@@ -224,5 +300,9 @@ class ShardedData:
         if not (remote or len(self.train)):  # The reader of whole files knows why none is usable.
             next(UserData(source, location, ReadReport()).documents(ReadReport()), None)
         self.train.begin_with(bool)
+        if self.train.is_compared:
+            self.train.drop_repeats()
+        if self.train.repeats.count:
+            self.train.begin_with(bool)
         if self.train.caveat:
             report.note(self.train.caveat)

@@ -113,6 +113,11 @@ class ShardLayout:
     def __len__(self) -> int:
         return int(self._first_shards[-1])
 
+    def extents(self) -> list[Extent]:
+        """Return all extents in the order of the files."""
+        pairs = zip(self._files, self._parts, strict=True)
+        return [Extent(file, number, parts) for file, parts in pairs for number in range(parts)]
+
     def size_of(self, shard: int) -> float:
         """Return the bytes of the files that a shard stands for."""
         pieces = self.pieces(shard).items()

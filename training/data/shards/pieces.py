@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import codecs
-from collections.abc import Generator, Iterable, Iterator, Sequence
+from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
+from contextlib import ExitStack
+from functools import partial
 from pathlib import Path
 from typing import BinaryIO
 
 from gossamer.training.data.documents import Document, Text
-from gossamer.training.data.files.separators import separated
+from gossamer.training.data.files.separators import begins_with_separator, separated
 from gossamer.training.data.loading.location import DataLocation
 from gossamer.training.data.parsing.record_formats import Layout, layout_of
 from gossamer.training.data.parsing.record_tally import CONVERT_FILE, Entry, RecordTally
@@ -20,6 +22,9 @@ from gossamer.training.data.read_report import ReadReport, SkipReason
 from gossamer.training.data.shards.layout import Extent
 from gossamer.training.data.shards.lines import text_between, whole_lines
 from gossamer.training.data.shards.sources import TEXT
+
+END = Text("")
+"""Says that the text of the previous piece has ended."""
 
 
 class PieceReader:
@@ -38,41 +43,52 @@ class PieceReader:
 
     def documents(self, pieces: Sequence[int]) -> Iterator[Document]:
         """Raises DataError, NoExamples or one of ``READ_ERRORS``."""
-        if self._file.format in (RECORDS, TEXTS):
-            return self._prepared(pieces)
-        return self._texts(pieces) if self._file.format == TEXT else self._records(pieces)
+        return (document for _, _, document in self.numbered(pieces) if document is not END)
 
-    def _prepared(self, pieces: Sequence[int]) -> Iterator[Document]:
-        with self._open() as stream:
+    def numbered(self, pieces: Sequence[int]) -> Iterator[tuple[int, int, Document]]:
+        """Yield each document after its piece and its number there. ``END`` counts as one."""
+        with ExitStack() as stack:
+            read = self._reader(stack)
             for piece in pieces:
-                _, data = whole_lines(stream, *self._extent.piece_in(piece, self._size), self._size)
-                for line in data.splitlines():
-                    if parsed := parse_document(line):
-                        yield parsed[0]
-                    else:
-                        self.report.skip(SkipReason.MALFORMED_EXAMPLE, self._file.name)
+                for number, document in enumerate(read(piece)):
+                    yield piece, number, document
 
-    def _texts(self, pieces: Sequence[int]) -> Iterator[Text]:
-        extent = self._extent
-        with self._open() as stream:
-            parts = [
-                text_between(stream, *extent.piece_in(piece, self._size), self._size) for piece in pieces
-            ]
-        for piece, text in zip(pieces, map(self._decoded, parts), strict=True):
-            if isinstance(text, UnusableExample):
-                self.tally.skip(self._place(piece), text)
-            elif text:
-                self.tally.used += 1
-                ends = (extent.number + 1, piece + 1) == (extent.parts, extent.pieces)
-                if "\r" in text:  # This search is far faster than that for a pair.
-                    text = text.replace("\r\n", "\n").replace("\r", "\n")
-                yield from separated(Text(text, ends=ends), self.report)
-
-    def _records(self, pieces: Sequence[int]) -> Iterator[Document]:
+    def _reader(self, stack: ExitStack) -> Callable[[int], Iterable[Document]]:
         if self._file.format in COLUMNAR_FORMATS:
-            entries = self._rows(pieces)
-        else:
-            entries = unwrapped(self._lines(pieces), self._layout_of, self.report)
+            return self._table(stack) if self._size else lambda _: ()
+        stream = stack.enter_context(self._unpacked.open("rb") if self._unpacked else self._file.open())
+        if self._file.format in (RECORDS, TEXTS):
+            return partial(self._prepared, stream)
+        return partial(self._texts if self._file.format == TEXT else self._lines, stream)
+
+    def _prepared(self, stream: BinaryIO, piece: int) -> Iterator[Document]:
+        _, data = whole_lines(stream, *self._extent.piece_in(piece, self._size), self._size)
+        for line in data.splitlines():
+            if parsed := parse_document(line):
+                yield parsed[0]
+            else:
+                self.report.skip(SkipReason.MALFORMED_EXAMPLE, self._file.name)
+
+    def _texts(self, stream: BinaryIO, piece: int) -> Iterator[Text]:
+        extent = self._extent
+        text = self._decoded(text_between(stream, *extent.piece_in(piece, self._size), self._size))
+        ends = (extent.number + 1, piece + 1) == (extent.parts, extent.pieces)
+        if isinstance(text, UnusableExample):
+            self.tally.skip(self._place(piece), text)
+        elif text:
+            self.tally.used += 1
+            if "\r" in text:  # This search is far faster than that for a pair.
+                text = text.replace("\r\n", "\n").replace("\r", "\n")
+            if begins_with_separator(text):
+                yield END
+            yield from self._separated(Text(text, ends=ends))
+        elif ends:
+            yield END
+
+    def _separated(self, text: Text) -> Iterator[Text]:
+        return separated(text, self.report)
+
+    def _records(self, entries: Iterable[Entry]) -> Iterator[Document]:
         for entry in entries:
             try:
                 if document := self.tally.document(entry, self.records):
@@ -84,35 +100,39 @@ class PieceReader:
                 )
                 self.report.skip(reason, f"{self._file.name} {entry.where}")
 
-    def _lines(self, pieces: Sequence[int]) -> Generator[Entry]:
-        places, lines = [], []
-        with self._open() as stream:
-            for piece in pieces:
-                offset, data = whole_lines(stream, *self._extent.piece_in(piece, self._size), self._size)
-                for line in data.split(b"\n"):
-                    if line.strip():
-                        places.append(self._near(piece) if self._unpacked else f"at byte {offset:,}")
-                        lines.append(line)
-                    offset += len(line) + 1
-        for where, text in zip(places, map(self._decoded, lines), strict=True):
-            yield Entry(where, text if isinstance(text, UnusableExample) else parse_line(text))
+    def _lines(self, stream: BinaryIO, piece: int) -> Iterable[Document]:
+        offset, data = whole_lines(stream, *self._extent.piece_in(piece, self._size), self._size)
+        entries = self._entries(piece, offset, data)
+        return self._records(unwrapped(entries, self._layout_of, self.report)) if data else ()
+
+    def _entries(self, piece: int, offset: int, data: bytes) -> Generator[Entry]:
+        for line in data.split(b"\n"):
+            if line.strip():
+                where, text = (
+                    self._near(piece) if self._unpacked else f"at byte {offset:,}",
+                    self._decoded(line),
+                )
+                yield Entry(where, text if isinstance(text, UnusableExample) else parse_line(text))
+            offset += len(line) + 1
 
     def _layout_of(self, names: Iterable[str]) -> Layout:
         return layout_of(tuple(names), self._location.columns)
 
-    def _rows(self, pieces: Sequence[int]) -> Iterator[Entry]:
+    def _table(self, stack: ExitStack) -> Callable[[int], Iterable[Document]]:
         import pyarrow
 
-        if not self._size:
-            return
-        with pyarrow.memory_map(str(self._unpacked)) as source:
-            table = pyarrow.ipc.open_stream(source).read_all()
-            names = table.schema.names
-            layout = self._layout_of(names)
-            for piece in pieces:
-                start, end = self._extent.piece_in(piece, table.num_rows)
-                for record in rows_of(names, table.slice(start, end - start).to_batches(), layout):
-                    yield Entry(self._near(piece), record)
+        table = pyarrow.ipc.open_stream(
+            stack.enter_context(pyarrow.memory_map(str(self._unpacked)))
+        ).read_all()
+        names = table.schema.names
+        layout = self._layout_of(names)
+
+        def read(piece: int) -> Iterator[Document]:
+            start, end = self._extent.piece_in(piece, table.num_rows)
+            rows = rows_of(names, table.slice(start, end - start).to_batches(), layout)
+            return self._records(Entry(self._near(piece), record) for record in rows)
+
+        return read
 
     def _place(self, piece: int) -> str:
         start = self._extent.piece_in(piece, self._size)[0]
@@ -120,9 +140,6 @@ class PieceReader:
 
     def _near(self, piece: int) -> str:
         return f"at {(self._extent.number + piece / self._extent.pieces) / self._extent.parts:.2%}"
-
-    def _open(self) -> BinaryIO:
-        return self._unpacked.open("rb") if self._unpacked else self._file.open()
 
     def _decoded(self, data: bytes) -> str | UnusableExample:
         """UTF-16 is never read in pieces. Concatenated files leave byte-order marks at the beginnings of lines."""

@@ -12,10 +12,14 @@ import time
 from collections.abc import Callable, Iterable
 from functools import partial
 from pathlib import Path
+from typing import TypeVar
 from weakref import WeakValueDictionary
 
 from gossamer.common.errors import DiskFull
 from gossamer.common.system.files import replace
+from gossamer.training.data.files.notes import read_note
+
+T = TypeVar("T")
 
 BYTES_MAX = 8 << 30
 UNUSED_S_MAX = 14 * 86400
@@ -55,6 +59,14 @@ class ShardStore:
             self._sizes[name] = path.stat().st_size
             self._in_use.add(name)
         return path
+
+    def note(self, name: str, make: Callable[[Path], object], kind: type[T]) -> T:
+        """Like ``file``, for one that ``make`` writes with ``encode_note``. A damaged one is made again."""
+        if (value := read_note(path := self.file(name, make), kind)) is None:
+            path.unlink(missing_ok=True)
+            value = read_note(self.file(name, make), kind)
+        assert value is not None, "a file that was just written must be readable"
+        return value
 
     def has(self, name: str) -> bool:
         return any(folder and os.path.exists(folder / name) for folder in (self.folder, self._fallback))

@@ -1,16 +1,18 @@
-"""Recognizes copies of validation and test files, by the names that programs give to copies and by their content."""
+"""Recognizes copies of files, by the names that programs give to copies and by their content."""
 
 from __future__ import annotations
 
 import re
+from collections import Counter
 from collections.abc import Sequence
+from contextlib import suppress
 from functools import lru_cache
 
-from gossamer.training.data.files.fingerprints import file_fingerprint, total_size
-from gossamer.training.data.files.text_files import DataFile
+from blake3 import blake3
 
-_fingerprint = lru_cache(1 << 16)(file_fingerprint)
-"""A command plans its reading several times."""
+from gossamer.training.data.files.encodings import BLOCK, HEAD_BYTES
+from gossamer.training.data.files.text_files import REMEMBERED_FILES, DataFile
+from gossamer.training.data.read_report import ReadProgress
 
 _COPY = "copy|kopie|kopia|kopi|copie|copia|cópia|kopya|копия|копія|副本|コピー|복사본|backup"
 _MARKS = re.compile(
@@ -29,9 +31,30 @@ def original_name(name: str) -> str:
     return _MARKS.sub("", name)
 
 
-def identical_files(files: Sequence[DataFile], originals: Sequence[DataFile]) -> list[DataFile]:
-    """Return those of ``files`` that have the content of one of ``originals``."""
-    sizes = {file.size for file in files if file.size > 0} & {file.size for file in originals}
-    total = total_size([file for file in (*files, *originals) if file.size in sizes])
-    contents = {_fingerprint(file, total) for file in originals if file.size in sizes}
-    return [file for file in files if file.size in sizes and _fingerprint(file, total) in contents]
+def first_copies(files: Sequence[DataFile]) -> dict[DataFile, DataFile]:
+    """Map each of ``files`` that has the bytes of an earlier one to the first of those.
+
+    A file is read whole only if another has its size and its beginning.
+    """
+    sizes = Counter(file.size for file in files)
+    heads = {file: _hash(file, HEAD_BYTES) for file in files if file.size > 0 and sizes[file.size] > 1}
+    alike, progress = Counter(heads.values()), ReadProgress("comparing files")
+    firsts: dict[bytes, DataFile] = {}
+    copies = {}
+    for file in (file for file, head in heads.items() if alike[head] > 1):
+        if (first := firsts.setdefault(_hash(file, file.size), file)) != file:
+            copies[file] = first
+        progress.add(file.size)
+    return copies
+
+
+@lru_cache(2 * REMEMBERED_FILES)
+def _hash(file: DataFile, size: int) -> bytes:
+    """A file that cannot be read is like no other."""
+    digest = blake3(b"%d " % file.size)
+    with suppress(OSError), file.path.open("rb", buffering=0) as stream:
+        while block := stream.read(min(BLOCK, size)):
+            digest.update(block)
+            size -= len(block)
+        return digest.digest()
+    return bytes(file.path)

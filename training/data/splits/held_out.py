@@ -3,15 +3,15 @@
 A ``HeldOutSize`` says how much is held out. The documents with the lowest hashes are chosen, so members with
 overlapping data hold out nearly the same documents. Documents longer than about a twentieth of all text are
 first cut into passages at line breaks. The split depends only on the text, not on how it is stored. If the user
-supplies validation data, that is held out instead. Equal passages never fall on both sides. Neither do overlapping
-ones, where that is possible; the overlap that remains is measured.
+supplies validation data, that is held out instead. Equal texts count once, and equal passages never fall on both sides.
+Neither do overlapping ones, where that is possible; the overlap that remains is measured.
 """
 
 from __future__ import annotations
 
 import sys
 from array import array
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from itertools import chain, pairwise
 from typing import NamedTuple
@@ -23,7 +23,13 @@ from numpy.typing import NDArray
 from gossamer.training.data.documents import DataError, Document, Text, document_bytes
 from gossamer.training.data.files.text_files import line_end
 from gossamer.training.data.read_report import ReadReport, SkipReason
-from gossamer.training.data.splits.overlap import Overlap, TextCollector, TextIndex
+from gossamer.training.data.splits.overlap import (
+    Mask,
+    Overlap,
+    TextCollector,
+    trained_texts,
+    without,
+)
 
 HELD_OUT_SHARE = 10
 """One in this many bytes is held out by default."""
@@ -34,6 +40,7 @@ PASSAGE_CHARACTERS_MAX = 32 << 10
 PASSAGE_CHARACTERS_MIN = 64
 EVALUATED_PASSAGES_MIN, SHORT_PASSAGE_CHARACTERS = 8, 4 << 10
 """Long texts are cut so that this many passages are evaluated, but not below this length for that purpose."""
+REMOVED = "copies of held-out passages are left out of the training text"
 
 
 class HeldOutSize(NamedTuple):
@@ -50,6 +57,8 @@ class HeldKeys(NamedTuple):
 
     whole_max: int
     keys: tuple[int, ...]
+    withheld: tuple[int, ...] = ()
+    """As in ``Split``."""
 
 
 class Passage(NamedTuple):
@@ -60,6 +69,65 @@ class Passage(NamedTuple):
     """Sort key: the first bytes of its hash."""
     text: bytes
 
+    def without(self, hashes: frozenset[int]) -> Passage | None:
+        """Return what may be trained if the texts with these ``hashes`` may not. It keeps the key."""
+        if (rest := without(self.document, hashes)) is self.document:
+            return self
+        return rest and self._replace(document=rest, text=document_bytes(rest))
+
+
+class PassageTable:
+    """The passages of the training documents and then of the validation files, read in one pass.
+
+    ``texts_of`` gives the hashes by which they are compared. ``first``, ``copies`` and ``texts`` concern the distinct
+    passages in the order of their keys, and the other arrays all passages in reading order.
+    """
+
+    def __init__(
+        self,
+        documents: Iterable[Document],
+        validation: Iterable[Document],
+        whole_max: int,
+        texts_of: Callable[[Document], dict[int, int]] = trained_texts,
+    ) -> None:
+        entries, collector = array("Q"), TextCollector()
+        for source in (documents, validation):
+            self.validation_start = len(entries) // 4
+            for passage in passages_of(source, whole_max):
+                if not collector.is_full:
+                    collector.add(len(entries) // 4, texts_of(passage.document))
+                entries.extend(
+                    (passage.key, len(passage.text), passage.source, isinstance(passage.document, Text))
+                )
+        self.keys, sizes, self.sources, is_plain = np.frombuffer(entries, np.uint64).reshape(-1, 4).T
+        self.sizes, self.is_plain = sizes.astype(np.int64), is_plain > 0
+        _, self.first, self.distinct, self.copies = np.unique(
+            self.keys, return_index=True, return_inverse=True, return_counts=True
+        )
+        self.is_first = np.zeros(len(self.keys), np.bool_)
+        self.is_first[self.first] = True
+        self.texts = collector.index(self.distinct, self.is_first)
+
+    def choose(self, size: HeldOutSize, is_repeated: Mask) -> Mask:
+        """Return which distinct passages to hold out.
+
+        A minority of overlapping passages is trained on, and a majority is divided by groups.
+        """
+        sizes, overlaps = self.sizes[self.first], self.texts.overlapping()
+        total = sizes.sum()
+        if sizes[is_repeated | overlaps].sum() * 2 <= total:
+            return _held_out(sizes, size, is_repeated | overlaps)
+        groups = self.texts.groups()
+        fits = np.bincount(groups, sizes)[groups] <= min(total / 5, size.bytes_max)
+        _, groups, members = np.unique(
+            np.where(fits, groups, np.arange(len(sizes))), return_inverse=True, return_counts=True
+        )
+        avoided = is_repeated | (overlaps & (members[groups] == 1))
+        if sizes[avoided].sum() * 2 > total:
+            avoided = is_repeated
+        group_sizes = np.bincount(groups, sizes).astype(np.int64)
+        return _held_out(group_sizes, size, np.bincount(groups, avoided) > 0)[groups]
+
 
 @dataclass(frozen=True, slots=True, eq=False)
 class Split:
@@ -69,13 +137,16 @@ class Split:
     """Documents with more characters than this are cut."""
     keys: NDArray[np.uint64]
     sizes: NDArray[np.int64]
+    sources: NDArray[np.uint64]
     train: NDArray[np.bool_]
     held_out: NDArray[np.bool_]
     validation_start: int
     """The number of the first passage that comes from validation files."""
     overlap: Overlap
-    unseen: NDArray[np.uint64]
-    """The hashes of the held-out texts that no training passage has."""
+    removed: frozenset[int]
+    """The hashes of the held-out texts that are cut out of the training passages."""
+    withheld: frozenset[int]
+    """These, and those that no training passage has. Further data must not train on them."""
 
     @classmethod
     def of(
@@ -83,65 +154,56 @@ class Split:
         documents: Iterable[Document],
         validation: Iterable[Document] = (),
         *,
-        keep_repeats: bool = False,
         size: HeldOutSize = A_TENTH,
         pinned: HeldKeys | None = None,
     ) -> Split:
         """Compute the split in one pass over the documents. Raises DataError if nothing can be held out.
 
-        With ``keep_repeats``, every copy of a training passage is trained on. A held-out one always counts once.
+        Every copy of a conversation or a pair is trained on, unless it is held out. A text counts once.
         """
-        whole_max, documents = (pinned.whole_max, documents) if pinned else _whole_max(iter(documents))
-        if not pinned:
-            whole_max = min(
-                whole_max, max(SHORT_PASSAGE_CHARACTERS, size.bytes_max // EVALUATED_PASSAGES_MIN)
-            )
-        entries, collector = array("Q"), TextCollector()
-        for source in (documents, validation):
-            validation_start = len(entries) // 2
-            for passage in passages_of(source, whole_max):
-                collector.add(len(entries) // 2, passage.document)
-                entries.extend((passage.key, len(passage.text)))
-        table = np.frombuffer(entries, np.uint64).reshape(-1, 2)
-        keys, sizes = table[:, 0], table[:, 1].astype(np.int64)
-        _, first, distinct, copies = np.unique(
-            keys, return_index=True, return_inverse=True, return_counts=True
-        )
-        is_first = np.zeros(len(keys), np.bool_)
-        is_first[first] = True
-        texts, is_repeated = collector.index(distinct, is_first), (copies > 1) & keep_repeats
-        held = first >= validation_start
-        takes_share = size.share > 0 and validation_start == len(keys)
-        if takes_share and len(first) < 2:
+        whole_max, documents = (pinned.whole_max, documents) if pinned else whole_max_of(documents, size)
+        table = PassageTable(documents, validation, whole_max)
+        keys, texts, is_plain = table.keys, table.texts, table.is_plain[table.first]
+        held, removed = table.first >= table.validation_start, np.zeros(0, np.uint64)
+        takes_share = size.share > 0 and table.validation_start == len(keys)
+        if takes_share and len(held) < 2:
             raise DataError(
-                f"the text is too short: {sizes.sum():,} bytes in a single passage",
+                f"the text is too short: {table.sizes.sum():,} bytes in a single passage",
                 why="some of it is held out for evaluation",
                 fix="add text, or another document",
             )
         if takes_share and pinned:
-            held = np.isin(keys[first], np.array(pinned.keys, np.uint64))
+            held = np.isin(keys[table.first], np.array(pinned.keys, np.uint64))
+            removed = texts.trained_among(np.array(pinned.withheld, np.uint64), held)
         elif takes_share:
-            held = _held_out_unseen(sizes[first], size, is_repeated, texts)
-        train = ~held[distinct] & (is_first | keep_repeats)
-        train[validation_start:] = False
+            held = table.choose(size, (table.copies > 1) & ~is_plain)
+            removed = texts.removable(held, is_plain)
+        train = ~held[table.distinct] & (table.is_first | ~table.is_plain)
+        train[table.validation_start :] = False
         return cls(
             whole_max,
             keys,
-            sizes,
+            table.sizes,
+            table.sources,
             train,
-            held[distinct] & is_first,
-            validation_start,
-            texts.overlap(held),
-            texts.unseen(held),
+            held[table.distinct] & table.is_first,
+            table.validation_start,
+            texts.overlap(held, removed),
+            frozenset(removed.tolist()),
+            # Validation files may ask for trained facts on purpose, so they withhold nothing.
+            frozenset([*removed.tolist(), *texts.unseen(held).tolist()] if takes_share else ()),
         )
 
     def report_unused(self, report: ReadReport) -> None:
-        """Count the passages that are neither trained on nor held out."""
-        unused = ~(self.train | self.held_out)
-        start = self.validation_start
-        also_trained = int(np.isin(self.keys[start:], self.keys[:start]).sum())
-        report.skip(SkipReason.ALSO_TRAINED, count=also_trained)
-        report.skip(SkipReason.REPEAT, count=int(unused.sum()) - also_trained)
+        """Count what is neither trained on nor held out. Adjacent passages of a document count as one."""
+        unused, start = ~(self.train | self.held_out), self.validation_start
+        also_trained = np.isin(self.keys[start:], self.keys[:start])
+        report.skip(SkipReason.ALSO_TRAINED, count=int(also_trained.sum()))
+        unused[start:] &= ~also_trained
+        continued = unused[1:] & unused[:-1] & (self.sources[1:] == self.sources[:-1])
+        report.skip(SkipReason.REPEAT, count=int(unused.sum() - continued.sum()))
+        if self.removed:
+            report.note(REMOVED)
         if self.overlap.remark:
             report.note(self.overlap.remark)
 
@@ -159,34 +221,18 @@ class Split:
         return chosen
 
     def passages(self, documents: Iterable[Document]) -> Iterator[tuple[int, Passage]]:
-        """Re-read the same documents and yield their numbered passages. Raises DataError if they have changed."""
+        """Re-read the same documents and yield their numbered passages, without the ``removed`` texts.
+
+        Raises DataError if they have changed.
+        """
         count = 0
         for count, passage in enumerate(passages_of(documents, self.whole_max), start=1):
             if count > len(self.keys) or passage.key != self.keys[count - 1]:
                 raise _changed()
-            yield count - 1, passage
+            if trained := passage.without(self.removed) if self.train[count - 1] else passage:
+                yield count - 1, trained
         if count != len(self.keys):
             raise _changed()
-
-
-def _held_out_unseen(
-    sizes: NDArray[np.int64], size: HeldOutSize, is_repeated: NDArray[np.bool_], texts: TextIndex
-) -> NDArray[np.bool_]:
-    """Like ``_held_out``. A minority of overlapping passages is trained on, and a majority is divided by groups."""
-    overlaps, total = texts.overlapping(), sizes.sum()
-    if sizes[is_repeated | overlaps].sum() * 2 <= total:
-        return _held_out(sizes, size, is_repeated | overlaps)
-    groups = texts.groups()
-    fits = np.bincount(groups, sizes)[groups] <= min(total / 5, size.bytes_max)
-    _, groups, members = np.unique(
-        np.where(fits, groups, np.arange(len(sizes))), return_inverse=True, return_counts=True
-    )
-    avoided = is_repeated | (overlaps & (members[groups] == 1))
-    if sizes[avoided].sum() * 2 > total:
-        avoided = is_repeated
-    return _held_out(np.bincount(groups, sizes).astype(np.int64), size, np.bincount(groups, avoided) > 0)[
-        groups
-    ]
 
 
 def _held_out(
@@ -207,13 +253,13 @@ def _held_out(
     return held
 
 
-def _whole_max(documents: Iterator[Document]) -> tuple[int, Iterator[Document]]:
+def whole_max_of(documents: Iterable[Document], size: HeldOutSize) -> tuple[int, Iterator[Document]]:
     """Return the length above which documents are cut, and an iterator over all documents.
 
     The length is a power of two, so members with similar amounts of text cut documents at the same positions.
     """
     seen: dict[Document, Document] = {}
-    first, total = [], 0
+    documents, first, total = iter(documents), [], 0
     for document in documents:
         is_new = document not in seen
         first.append(seen.setdefault(document, document))  # Copies share one object, to save memory.
@@ -222,7 +268,8 @@ def _whole_max(documents: Iterator[Document]) -> tuple[int, Iterator[Document]]:
         if total >= PASSAGES_MIN * WHOLE_CHARACTERS_MAX:
             break
     share = min(max(total // PASSAGES_MIN, PASSAGE_CHARACTERS_MIN), WHOLE_CHARACTERS_MAX)
-    return 1 << (share.bit_length() - 1), chain(first, documents)
+    evaluated_max = max(SHORT_PASSAGE_CHARACTERS, size.bytes_max // EVALUATED_PASSAGES_MIN)
+    return min(1 << (share.bit_length() - 1), evaluated_max), chain(first, documents)
 
 
 def passages_of(documents: Iterable[Document], whole_max: int) -> Iterator[Passage]:
@@ -235,7 +282,7 @@ def passages_of(documents: Iterable[Document], whole_max: int) -> Iterator[Passa
 def cut_around(documents: Iterable[Document], passages: Sequence[str], whole_max: int) -> Iterator[Document]:
     """Cut long texts at both ends of ``passages``, so that these keep their keys wherever they have moved."""
     for document in documents:
-        if not isinstance(document, Text) or len(document.text) <= whole_max:
+        if not passages or not isinstance(document, Text) or len(document.text) <= whole_max:
             yield document
             continue
         text, cuts = document.text, [0]

@@ -9,6 +9,7 @@ from pathlib import Path, PurePath
 from typing import Literal, NamedTuple, TypeAlias
 
 from gossamer.training.data.documents import DataError
+from gossamer.training.data.files.scaffolding import head_of
 from gossamer.training.data.files.text_files import DataFile, uncompressed_name
 from gossamer.training.data.read_report import printable_name
 from gossamer.training.data.splits.copies import original_name
@@ -36,6 +37,14 @@ _SUFFIXES = re.compile(r"(\.(jsonl?|ndjson|csv|tsv|parquet|arrow|txt|text|raw|to
 _SHARD = re.compile(r"-\d+-of-\d+.*$|[-_. ]?\d+$")
 _HELD_OUT = re.compile(r"h[eo]ld[-_ ]?out", re.IGNORECASE)
 _TEXT_SUFFIXES = (".txt", ".text", ".raw", ".tokens")
+_LANGUAGE = re.compile(r"\.[a-z]{2,3}([-_][a-z]{2,4}){0,2}")
+"""Such as .de, .cym, .pt_BR, .zho_Hans, .de-en and .src."""
+_PROJECT_SUFFIXES = re.compile(
+    r"\.(py[ix]?|[jt]sx|js|cc|cpp|hpp|go|rb|rs|lua|php|sh|bat|sql|mdx?|rst|tex|log|out|ini|cfg|yml|xml|htm|css"
+    r"|bin|idx|np[yz]|pth|pkl|pdf|png|jpg|zip|tar|tgz)"
+)
+_CODE_SYMBOLS = re.compile(r"[{}=_$#\\]")
+CODE_SHARE_MIN = 0.01
 
 
 class Label(NamedTuple):
@@ -69,7 +78,7 @@ def find_splits(files: list[DataFile], holds_records: Callable[[DataFile], bool]
     labelled = [
         (file, list(_labels(file)))
         for file in files
-        if holds_records(file) or is_named_like_prose(original_name(file.name))
+        if holds_records(file) or is_named_like_prose(original_name(file.name)) or ends_in_language(file)
     ]
     trained = {label.others for _, labels in labelled for label in labels if label.split == "train"}
     chosen: dict[DataFile, SplitName] = {}
@@ -131,3 +140,11 @@ def is_named_like_prose(name: str) -> bool:
     """Corpora also have files without a suffix, or with a split or a shard number in its place."""
     suffix = PurePath(uncompressed_name(name).lower()).suffix
     return suffix in ("", *_TEXT_SUFFIXES) or suffix[1:] in WORDS or suffix[-2:].isdigit()
+
+
+def ends_in_language(file: DataFile) -> bool:
+    """Return whether ``file`` is one side of a split, such as ``dev.de``. The content tells Polish from Perl."""
+    suffix = PurePath(uncompressed_name(original_name(file.name)).lower()).suffix
+    if not _LANGUAGE.fullmatch(suffix) or _PROJECT_SUFFIXES.fullmatch(suffix) or not any(_labels(file)):
+        return False
+    return len(_CODE_SYMBOLS.findall(head := head_of(file))) < CODE_SHARE_MIN * len(head)

@@ -1,11 +1,10 @@
-"""Finds the trained text that documents have in common, as overlapping windows of a chat do. No I/O."""
+"""Finds the trained text that documents have in common, as reposts and windows of a chat do. No I/O."""
 
 from __future__ import annotations
 
-import re
-import zlib
 from array import array
-from collections.abc import Container, Iterator
+from collections.abc import Iterator, Set
+from itertools import accumulate, chain, pairwise
 
 import msgspec
 import numpy as np
@@ -18,23 +17,27 @@ ANSWER_CHARACTERS_MIN = 40
 """A shorter answer, counted with its role, is the same as another only if what precedes it is too."""
 EXCERPT_BYTES = 128
 """Long enough that unrelated texts do not share an excerpt."""
-_EXCERPTS = re.compile(rb"[.\n]\s*+(?=(.{%d}))" % EXCERPT_BYTES, re.DOTALL)
-"""Plain text is compared by the bytes that follow the end of each line or sentence."""
-SENTENCE_BYTES_MAX = 256
-"""A text whose sentences seem longer on average marks them in another way, as Thai and Chinese do."""
-ANCHOR_DISTANCE = 64
-"""The mean distance between the excerpts of such a text, in bytes: about one line."""
-FIBONACCI_MULTIPLIER = 0x9E3779B97F4A7C15
-THINNED_BYTES_MIN, THINNING = 8 << 10, 8
-"""Of a longer text, one in this many excerpts is compared."""
+ANCHOR_DISTANCE = 32
+"""The mean distance between the excerpts of a plain text, in bytes."""
+_MULTIPLIERS = np.frombuffer(blake3(b"excerpts").digest(EXCERPT_BYTES), "<u8") | np.uint64(1)
+_ANCHOR_MAX = np.uint64(2**64 // ANCHOR_DISTANCE)
+LINE_BYTES_MIN = 48
+"""Shorter lines recur in unrelated texts."""
+_SPACES = b" \t\r"
+"""Neither these nor line breaks are compared, so that a copy may be wrapped in another way."""
+MARGIN_BYTES = 256
+"""A copied passage may reach this far beyond its excerpts, unless its line ends."""
+WITHHELD_SHARE_MAX = 0.25
+"""If more of the training text is also held out, it stays, and the overlap is reported."""
 SHARE_MIN = 0.05
 """Documents overlap if this much of one's trained text is also in the others."""
 LINKED_MAX = 32
 """A text in more documents than this is a stock phrase, which does not tie them together."""
-TEXTS_MAX = 2_000_000
+TEXTS_MAX = 4_000_000
 """This bounds the memory. Later documents are not compared."""
 
 Mask = NDArray[np.bool_]
+Span = tuple[int, int]
 
 
 class Overlap(msgspec.Struct, frozen=True):
@@ -53,43 +56,78 @@ NO_OVERLAP = Overlap()
 
 def trained_texts(document: Document) -> dict[int, int]:
     """Return the hash of each trained text in ``document``, with the size that it stands for."""
-    return {int.from_bytes(blake3(text).digest(8)): max(1, size) for text, size in _texts(document)}
+    if isinstance(document, Text):
+        hashes, _ = _excerpts(data := document.text.encode())
+        return dict.fromkeys(hashes, max(1, len(data) // len(hashes)))
+    return {_hash(text): max(1, size) for text, size in _answers(document)}
 
 
-def overlaps(document: Document, hashes: Container[int]) -> bool:
-    texts = trained_texts(document)
-    return sum(size for key, size in texts.items() if key in hashes) > SHARE_MIN * sum(texts.values())
+def without(document: Document, hashes: Set[int]) -> Document | None:
+    """Return what may be trained of ``document`` if the texts with these ``hashes`` may not.
+
+    Plain text loses the lines that have them. Other documents are kept or left out whole.
+    """
+    if not hashes:
+        return document
+    if not isinstance(document, Text):
+        texts = trained_texts(document)
+        shared = sum(size for key, size in texts.items() if key in hashes)
+        return None if shared > SHARE_MIN * sum(texts.values()) else document
+    found, spans = _excerpts(data := document.text.encode())
+    if hashes.isdisjoint(found):
+        return document
+    shared = sorted(span for key, span in zip(found, spans, strict=True) if key in hashes)
+    text = b"".join(_around(data, shared)).decode(errors="ignore")
+    return Text(text, document.ends) if text.strip() else None
 
 
-def _texts(document: Document) -> Iterator[tuple[bytes, int]]:
-    match document:
-        case Text(text):
-            excerpts = _EXCERPTS.findall(b"\n" + (data := text.encode()))
-            if _is_unpunctuated(data):
-                excerpts += _anchored_excerpts(data)
-            if len(data) >= THINNED_BYTES_MIN:
-                excerpts = [each for each in excerpts if not zlib.crc32(each) % THINNING]
-            yield from ((each, len(data) // max(1, len(excerpts))) for each in excerpts or [data])
-        case Completion(prompt, completion):
-            yield _with_context([prompt, completion], 1), len(completion)
-        case Conversation(messages):
-            lines = list(map(message_line, messages))
-            yield from (
-                (_with_context(lines, at), len(lines[at]))
-                for at, each in enumerate(messages)
-                if each.is_trained
-            )
+def _around(data: bytes, spans: list[Span]) -> Iterator[bytes]:
+    """Yield the parts of ``data`` around the lines with ``spans``. A short gap probably belongs to the copy."""
+    places = np.flatnonzero(~np.isin(np.frombuffer(data, np.uint8), list(_SPACES + b"\n")))
+    kept = 0
+    for start, end in spans if len(places) > EXCERPT_BYTES else ():
+        first, last = int(places[start]), int(places[end - 1])
+        low = max(first - MARGIN_BYTES, data.rfind(b"\n", 0, first) + 1)
+        if low - kept >= EXCERPT_BYTES:
+            yield data[kept:low]
+        kept = max(kept, data.find(b"\n", last, last + MARGIN_BYTES) + 1 or last + MARGIN_BYTES)
+    if kept and len(data) - kept >= EXCERPT_BYTES:
+        yield data[kept:]
 
 
-def _is_unpunctuated(data: bytes) -> bool:
-    return len(data) > SENTENCE_BYTES_MAX * (1 + data.count(b".") + data.count(b"\n"))
+def _excerpts(data: bytes) -> tuple[list[int], Iterator[Span]]:
+    """Return the hashes of a text's excerpts, and their places in the text without its spaces.
+
+    The excerpts are its long lines, its beginning, its end, and parts that a hash of their first bytes selects.
+    Shifted copies of a text thus have the same ones, whatever its script and its punctuation.
+    """
+    data = b"".join(lines := data.translate(None, _SPACES).split(b"\n"))
+    if (count := len(data) - EXCERPT_BYTES + 1) <= 1:
+        return [_hash(data)], iter([(0, len(data))])
+    words = np.ndarray((count, len(_MULTIPLIERS)), "<u8", data, strides=(1, 8))
+    is_chosen = words[:, 0] * _MULTIPLIERS[0] < _ANCHOR_MAX
+    is_chosen[0] = is_chosen[-1] = True
+    chosen = words[starts := is_chosen.nonzero()[0]]
+    hashes = ((chosen ^ chosen >> np.uint64(29)) @ _MULTIPLIERS).tolist()
+    line_spans = pairwise(accumulate(map(len, lines), initial=0))
+    return hashes + [_hash(line) for line in lines if len(line) >= LINE_BYTES_MIN], chain(
+        ((start, start + EXCERPT_BYTES) for start in map(int, starts)),
+        ((start, end) for start, end in line_spans if end - start >= LINE_BYTES_MIN),
+    )
 
 
-def _anchored_excerpts(data: bytes) -> list[bytes]:
-    """Select excerpts by a hash of their first eight bytes, so that shifted copies of a text yield the same ones."""
-    words = np.ndarray(len(data) - EXCERPT_BYTES, "<u8", data, strides=(1,))
-    starts = np.flatnonzero(words * np.uint64(FIBONACCI_MULTIPLIER) < np.uint64(2**64 // ANCHOR_DISTANCE))
-    return [data[start : start + EXCERPT_BYTES] for start in starts.tolist()]
+def _hash(text: bytes) -> int:
+    return int.from_bytes(blake3(text).digest(8))
+
+
+def _answers(document: Completion | Conversation) -> Iterator[tuple[bytes, int]]:
+    if isinstance(document, Completion):
+        yield _with_context([document.prompt, document.completion], 1), len(document.completion)
+        return
+    lines = list(map(message_line, document.messages))
+    for at, message in enumerate(document.messages):
+        if message.is_trained:
+            yield _with_context(lines, at), len(lines[at])
 
 
 def _with_context(turns: list[str], at: int) -> bytes:
@@ -102,18 +140,24 @@ def _with_context(turns: list[str], at: int) -> bytes:
 
 class TextCollector:
     def __init__(self) -> None:
-        self._entries = array("Q")
+        self._numbers, self._hashes, self._sizes = array("I"), array("Q"), array("I")
 
-    def add(self, number: int, document: Document) -> None:
-        if len(self._entries) < 3 * TEXTS_MAX:
-            for key, size in trained_texts(document).items():
-                self._entries.extend((number, key, size))
+    def add(self, number: int, texts: dict[int, int]) -> None:
+        self._numbers.extend([number] * len(texts))
+        self._hashes.extend(texts)
+        self._sizes.extend(texts.values())
+
+    @property
+    def is_full(self) -> bool:
+        return len(self._hashes) >= TEXTS_MAX
 
     def index(self, distinct: NDArray[np.intp], is_first: Mask) -> TextIndex:
         """Index the first copy of each document, under its number in ``distinct``."""
-        table = np.frombuffer(self._entries, np.uint64).reshape(-1, 3)
-        owners, hashes, sizes = table[is_first[table[:, 0]]].T
-        return TextIndex(distinct[owners], hashes, sizes.astype(np.float64), int(is_first.sum()))
+        numbers, hashes, sizes = map(np.asarray, (self._numbers, self._hashes, self._sizes))
+        kept = is_first[numbers]
+        return TextIndex(
+            distinct[numbers[kept]], hashes[kept], sizes[kept].astype(np.float64), int(is_first.sum())
+        )
 
 
 class TextIndex:
@@ -124,7 +168,7 @@ class TextIndex:
     ) -> None:
         self._owners, self._hashes, self._sizes, self._count = owners, hashes, sizes, count
         _, first, text, copies = np.unique(hashes, return_index=True, return_inverse=True, return_counts=True)
-        self._first_owners, self._copies = owners[first][text], copies[text]
+        self._texts, self._first_owners, self._copies = text, owners[first][text], copies[text]
 
     def overlapping(self) -> Mask:
         """Return which documents overlap with others."""
@@ -154,14 +198,31 @@ class TextIndex:
 
     def unseen(self, held: Mask) -> NDArray[np.uint64]:
         """Return the hashes of the texts that only ``held`` documents have."""
-        is_held = held[self._owners]
-        return np.setdiff1d(self._hashes[is_held], self._hashes[~is_held])
+        return np.unique(self._hashes[held[self._owners] & ~self._is_among(~held[self._owners])])
 
-    def overlap(self, held: Mask) -> Overlap:
+    def removable(self, held: Mask, is_plain: Mask) -> NDArray[np.uint64]:
+        """Return the hashes of the ``held`` plain texts that can be cut out of the other documents."""
+        is_held = held[self._owners]
+        is_copy = self._is_among(is_held & is_plain[self._owners]) & ~is_held & (self._copies <= LINKED_MAX)
+        is_affordable = self._sizes[is_copy].sum() <= WITHHELD_SHARE_MAX * self._sizes[~is_held].sum()
+        return np.unique(self._hashes[is_copy & is_affordable])
+
+    def trained_among(self, hashes: NDArray[np.uint64], held: Mask) -> NDArray[np.uint64]:
+        """Return those of ``hashes`` that a document has which is not ``held``."""
+        return hashes[np.isin(hashes, self._hashes[~held[self._owners]])]
+
+    def overlap(self, held: Mask, withheld: NDArray[np.uint64]) -> Overlap:
+        """The texts with the hashes in ``withheld`` are not trained."""
         is_held = held[self._owners]
         hashes, sizes = self._hashes[is_held], self._sizes[is_held]
         if not len(hashes):
             return NO_OVERLAP
-        trained = sizes[np.isin(hashes, self._hashes[~is_held])].sum()
+        trained = sizes[self._is_among(~is_held)[is_held] & ~np.isin(hashes, withheld)].sum()
         distinct = sizes[np.unique(hashes, return_index=True)[1]].sum()
         return Overlap(float(trained / sizes.sum()), float(sizes.sum() / distinct))
+
+    def _is_among(self, entries: Mask) -> Mask:
+        """Return which entries have the text of one of ``entries``."""
+        is_found = np.zeros(len(entries), np.bool_)
+        is_found[self._texts[entries]] = True
+        return is_found[self._texts]

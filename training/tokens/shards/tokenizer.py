@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import closing
+from operator import is_not
 from pathlib import Path
 
 import msgspec
@@ -11,14 +12,13 @@ import numpy as np
 from blake3 import blake3
 
 from gossamer.training.data.documents import Document, Encoder
-from gossamer.training.data.files.notes import encode_note, read_note
+from gossamer.training.data.files.notes import encode_note
 from gossamer.training.data.held_out_pin import held_out_of
 from gossamer.training.data.loading.user_data import READER_VERSION
 from gossamer.training.data.parsing.record_tally import BROKEN_SHARE
 from gossamer.training.data.read_report import ReadReport, ReportCounts, SkipReason
 from gossamer.training.data.shards.documents import ShardedData
-from gossamer.training.data.splits.held_out import passages_of
-from gossamer.training.data.splits.overlap import overlaps
+from gossamer.training.data.splits.held_out import cut_around, passages_of
 from gossamer.training.tokens.cache import TokenArrays, TokenStats, stored_form
 from gossamer.training.tokens.cache_builder import Part, TolerantEncoder, next_batch, truncate_held_out
 from gossamer.training.tokens.dataset import FORMAT, TokenData
@@ -61,7 +61,9 @@ class ShardTokenizer:
             context,
             READER_VERSION,
         ]
-        self.digest = _hash(self._options, data.content, data.location.columns.pairs, held, self._part)
+        self.digest = _hash(
+            self._options, data.content, data.location.columns.pairs, (held.whole_max, held.keys), self._part
+        )
         data.train.begin_with(lambda documents: any(self._parts(documents, ReadReport())))
 
     def shard(self, number: int, report: ReadReport) -> TokenData:
@@ -75,10 +77,7 @@ class ShardTokenizer:
             path.write_bytes(encode_note(self._encode(parts, is_strict=number == 0)))
 
         name = f"{_hash(self._options, [part.document for part in parts])[:16].hex()}.tokens"
-        if (stored := read_note(path := store.file(name, write), _StoredShard)) is None:
-            path.unlink(missing_ok=True)
-            stored = read_note(store.file(name, write), _StoredShard)
-        assert stored, "a file that was just written must be readable"
+        stored = store.note(name, write, _StoredShard)
         store.trim()
         self._data.train.review.report(report)
         self._data.validation.review.report(report)
@@ -109,14 +108,13 @@ class ShardTokenizer:
         return msgspec.structs.replace(stored, stats=stats).opened()
 
     def _parts(self, documents: Iterable[Document], report: ReadReport) -> Iterator[Part]:
-        for document in documents:
+        for document in cut_around(documents, self._data.location.held_texts, self.pin.whole_max):
             passages = list(passages_of([document], self.pin.whole_max))
             others = [each for each in passages if each.key not in self._held]
-            trained = [
-                each for each in others if not (self.pin.unseen and overlaps(each.document, self.pin.unseen))
-            ]
-            report.skip(SkipReason.OVERLAPPING, count=len(others) - len(trained))
-            if len(trained) == len(passages):
+            rests = [each.without(self.pin.withheld) for each in others]
+            report.skip(SkipReason.OVERLAPPING, count=sum(map(is_not, others, rests)))
+            trained = list(filter(None, rests))
+            if trained == passages:
                 yield Part(passages[0].key, document, b"".join(each.text for each in passages), False)
             else:
                 yield from (Part(each.key, each.document, each.text, False) for each in trained)
