@@ -35,8 +35,6 @@ def wants_compilation(
         return config.compile
     if not (config.fast_paths and work.pretrained) or work.parameters < PARAMETERS_MIN or plan.stream_from:
         return False
-    if plan.base_dtype == "nf4":  # Compiled, these layers need more memory than the plan leaves them.
-        return False
     return steps * measure_cost(work, plan, device, None)[0].total_s >= RUN_S_MIN
 
 

@@ -9,6 +9,8 @@ from msgspec.structs import replace
 from benchmarks.memory.models import MODELS, SMOLLM2_360M, continued_pretraining_spec
 from benchmarks.throughput.pretraining_estimate import SizedRun
 from gossamer.training.devices import pinning
+from gossamer.training.models.formats.four_bit import Linear4bit
+from gossamer.training.models.forward.packed_attention import Documents
 from gossamer.training.one_byte.calibration import calibrate
 from gossamer.training.one_byte.subspace import Subspace
 from gossamer.training.one_byte.subspace_trainer import SubspaceTrainer
@@ -64,9 +66,33 @@ def test_large_adapters_on_a_4_bit_base(card, tmp_path):
     )
     spec = continued_pretraining_spec(config)
     spec = replace(spec, train=replace(spec.train, batch=2, accumulate=1))  # Two micro-batches are enough.
-    member = member_of(spec, config, tmp_path, base_precision="4bit")
+    member = member_of(spec, config, tmp_path, base_precision="4bit", compile=card.can_compile)
     member.train_and_merge()
+    assert member.trainer.compilation.is_on == card.can_compile
     assert (member.plan.base_dtype, member.plan.stream_from) == ("nf4", None)
+
+
+def test_a_4_bit_layer_answers_without_its_dequantized_matrix(card):
+    layer = Linear4bit(torch.nn.Linear(4096, 4096, bias=False, device="meta"), None).to_empty(device="cuda")
+    token = torch.ones(1, 1, 4096, dtype=torch.float16, device="cuda")
+    torch.cuda.reset_peak_memory_stats()
+    before = torch.cuda.memory_allocated()
+    with torch.no_grad():
+        assert layer(token).shape == token.shape
+    assert torch.cuda.max_memory_allocated() - before < 4096**2
+
+
+def test_a_sliding_window_needs_no_dense_mask(card, tmp_path, monkeypatch):
+    config = SMOLLM2_360M | {"num_hidden_layers": 2, "sliding_window": 8}
+    config |= {"model_type": "mistral", "architectures": ["MistralForCausalLM"]}
+    member, masks, build = member_of(fine_tuning(), config, tmp_path), [], Documents.of
+
+    def counting(lengths, device, dense_mask, window=None):
+        return build(lengths, device, lambda: masks.append(window) or dense_mask(), window)
+
+    monkeypatch.setattr(Documents, "of", counting)
+    member.train_and_merge()
+    assert set(masks) == (set() if card.capability >= 80 and not card.is_on_windows else {8})
 
 
 @pytest.mark.parametrize("source", ["ram", "disk"])

@@ -97,6 +97,20 @@ def test_every_family_has_the_same_gradients(tmp_path, name, log_entries):
     assert any("dense attention mask" in entry["event"] for entry in log_entries) == (name == "Gemma 4")
 
 
+def test_a_sliding_window_needs_no_dense_mask(tmp_path, monkeypatch):
+    run = make_run(tmp_path, FAMILIES["Gemma 3, text only"])
+    plain, trainer = gradient_of(run.trainer("cpu", fast_paths=False))[1], run.trainer("cpu")
+    windows, build = [], Documents.of
+
+    def without_mask(lengths, device, _, window=None):
+        windows.append(window)
+        return build(lengths, device, without_a_kernel, window)
+
+    monkeypatch.setattr(Documents, "of", without_mask)
+    assert relative_error(gradient_of(trainer)[1], plain) < 1e-4
+    assert 4 in windows
+
+
 class Operators(TorchDispatchMode):
     def __init__(self):
         super().__init__()

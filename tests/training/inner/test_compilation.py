@@ -134,7 +134,7 @@ def test_only_long_runs_are_compiled(tmp_path, monkeypatch):
     monkeypatch.setattr(compiling, "PARAMETERS_MIN", 0)
     assert compiles(1e9)
     assert not compiles(100)
-    assert not compiles(1e9, MemoryPlan("nf4", None, rows=1))
+    assert compiles(1e9, MemoryPlan("nf4", None, rows=1))
     assert not compiles(1e9, compile=False)
     assert not compiles(1e9, fast_paths=False)
     assert compiles(100, compile=True)

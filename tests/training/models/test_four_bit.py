@@ -1,6 +1,7 @@
 """4-bit layers and checkpoints, compared with transformers and bitsandbytes."""
 
 import json
+import math
 import random
 import sys
 
@@ -79,6 +80,38 @@ def test_a_quantized_checkpoint_computes_what_bitsandbytes_does(base, tmp_path, 
 
 def test_quantizing_while_loading_gives_the_same_model(base, quantized):
     torch.testing.assert_close(load(base).state_dict(), load(quantized).state_dict(), rtol=0, atol=0)
+
+
+@pytest.mark.parametrize("options", [QLORA, {"bnb_4bit_quant_type": "fp4"}])
+def test_the_fused_product_equals_that_of_training(base, tmp_path, options):
+    quantize(base, tmp_path, **options)
+    layer = load(tmp_path).get_submodule(KEY.removesuffix(".weight"))
+    inputs = torch.randn(2, 3, layer.in_features, generator=torch.Generator().manual_seed(0))
+    fused = layer.format.multiply_fused(inputs, dict(layer.named_parameters()))
+    assert relative_error(fused, layer(inputs)) < 1e-5
+
+
+@pytest.mark.parametrize("has_autocast", [False, True])
+def test_a_compiled_block_is_one_graph_and_saves_no_dequantized_matrix(base, has_autocast):
+    block = load(base).model.layers[0].mlp
+    own, shape = {each.data_ptr() for each in block.parameters()}, block.up_proj.format.shape
+
+    def run(call):
+        inputs = torch.randn(5, shape[1], generator=torch.Generator().manual_seed(0), requires_grad=True)
+        saved = []
+        with (
+            torch.autocast("cpu", torch.bfloat16, enabled=has_autocast),
+            torch.autograd.graph.saved_tensors_hooks(
+                lambda each: saved.append(each) or each, lambda each: each
+            ),
+        ):
+            outputs = call(inputs)
+        assert all(each.numel() < math.prod(shape) for each in saved if each.data_ptr() not in own)
+        return outputs, torch.autograd.grad(outputs.square().sum(), inputs)[0]
+
+    torch.compiler.reset()
+    compiled = torch.compile(block, backend="aot_eager_decomp_partition", fullgraph=True)
+    torch.testing.assert_close(run(compiled), run(block))
 
 
 def test_the_first_rows_can_be_read_alone(quantized):

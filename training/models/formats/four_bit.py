@@ -7,6 +7,7 @@ into a layout that has no backward pass.
 
 from __future__ import annotations
 
+import functools
 import json
 import math
 from collections.abc import Mapping
@@ -69,6 +70,21 @@ class FourBitFormat(msgspec.Struct, frozen=True, kw_only=True):
         weight: Tensor = kernels.dequantize_4bit(parts["weight"].view(-1, 1), state)
         return weight
 
+    def multiply_fused(self, inputs: Tensor, parts: Mapping[str, Tensor]) -> Tensor:
+        """Multiply without gradients. For a few tokens, as in a chat, a GPU then never dequantizes the whole matrix."""
+        scales, nested = parts["absmax"], {}
+        if self.nested_blocksize:
+            nested = {
+                "absmax_8bit": scales,
+                "absmax_code": parts["nested_quant_map"],
+                "absmax_offset": parts["nested_offset"].view(()),
+            }
+            scales = parts["nested_absmax"]
+        output: Tensor = torch.ops.bitsandbytes.gemm_4bit(
+            inputs, parts["weight"].view(-1, 1), self.shape, scales, self.blocksize, self.quant_type, **nested
+        )
+        return output
+
 
 class Linear4bit(nn.Linear):
     """Replaces a Linear or a Conv1D. The caller fills its quantized parameters, which are created on ``meta``."""
@@ -79,6 +95,10 @@ class Linear4bit(nn.Linear):
         outputs, inputs = (layer.weight.T if self._is_transposed else layer.weight).shape
         super().__init__(inputs, outputs, bias=False, device="meta")
         self.format = stored or FourBitFormat(shape=(outputs, inputs), nested_blocksize=256)
+        # The offset is one of the parts. Without it, equal layers share their compiled code.
+        self._format_json = msgspec.json.encode(
+            msgspec.structs.replace(self.format, nested_offset=0.0)
+        ).decode()
         self.source_cls = type(layer)
         self.compute_dtype: torch.dtype | None = None
         """The dtype of the multiplication. None means that of the input."""
@@ -106,9 +126,15 @@ class Linear4bit(nn.Linear):
         }
 
     def forward(self, input: Tensor) -> Tensor:
-        parts = [getattr(self, name) for name in self.part_names]
-        inputs = input.to(self.compute_dtype or input.dtype)
-        output: Tensor = _Multiply.apply(inputs, self, *parts)  # type: ignore[no-untyped-call]
+        parts, device = [getattr(self, name) for name in self.part_names], input.device.type
+        is_autocast = torch.amp.is_autocast_available(device) and torch.is_autocast_enabled(device)
+        inputs = input.to(
+            torch.get_autocast_dtype(device) if is_autocast else self.compute_dtype or input.dtype
+        )
+        if input.is_cuda and not torch.is_grad_enabled():
+            output = self.format.multiply_fused(inputs, dict(zip(self.part_names, parts, strict=True)))
+        else:
+            output = _Multiply.apply(inputs, self._format_json, *parts)  # type: ignore[no-untyped-call]
         return (output if self.bias is None else output + self.bias).to(input.dtype)
 
 
@@ -116,19 +142,43 @@ class _Multiply(torch.autograd.Function):
     """Dequantizes the weight again for the backward pass, instead of storing it."""
 
     @staticmethod
-    def forward(ctx: Any, inputs: Tensor, layer: Linear4bit, *parts: Tensor) -> Tensor:
-        ctx.layer = layer
+    def forward(ctx: Any, inputs: Tensor, format_json: str, *parts: Tensor) -> Tensor:
+        ctx.format_json = format_json
         ctx.save_for_backward(*parts)
-        return F.linear(inputs, _weight_of(layer, parts, inputs.dtype))
+        return _multiply(inputs, list(parts), format_json, is_backward=False)
 
     @staticmethod
     def backward(ctx: Any, gradient: Tensor) -> tuple[Tensor | None, ...]:
-        parts = ctx.saved_tensors
-        return gradient @ _weight_of(ctx.layer, parts, gradient.dtype), None, *(None for _ in parts)
+        parts = list(ctx.saved_tensors)
+        return _multiply(gradient, parts, ctx.format_json, is_backward=True), None, *(None for _ in parts)
 
 
-def _weight_of(layer: Linear4bit, parts: tuple[Tensor, ...], dtype: torch.dtype) -> Tensor:
-    return layer.format.dequantize(dict(zip(layer.part_names, parts, strict=True)), dtype)
+def _multiply(inputs: Tensor, parts: list[Tensor], format_json: str, *, is_backward: bool) -> Tensor:
+    """The compiler must not see the dequantized weight, because it would keep it for the backward pass."""
+    product = _opaque_product if torch.compiler.is_compiling() else _product
+    return product(inputs, parts, format_json, is_backward)
+
+
+def _product(inputs: Tensor, parts: list[Tensor], format_json: str, is_backward: bool) -> Tensor:
+    stored, names = _parse_format(format_json)
+    weight = stored.dequantize(dict(zip(names, parts, strict=True)), inputs.dtype)
+    return inputs @ weight if is_backward else F.linear(inputs, weight)
+
+
+_opaque_product = torch.library.custom_op("gossamer::four_bit_product", _product, mutates_args=())
+
+
+@_opaque_product.register_fake
+def _shape_of_product(inputs: Tensor, parts: list[Tensor], format_json: str, is_backward: bool) -> Tensor:
+    rows, columns = _parse_format(format_json)[0].shape
+    return inputs.new_empty(*inputs.shape[:-1], columns if is_backward else rows)
+
+
+@functools.cache
+def _parse_format(format_json: str) -> tuple[FourBitFormat, list[str]]:
+    """Return the format and the names of its parts."""
+    stored = msgspec.json.decode(format_json, type=FourBitFormat)
+    return stored, list(stored.parts())
 
 
 @dataclass(frozen=True, slots=True)

@@ -30,6 +30,7 @@ from gossamer.training.models.huggingface import attention_registries
 
 CHECKED_LENGTHS = (70, 1, 150, 35)
 """The documents with which kernels are checked. They start and end inside the kernels' tiles."""
+CHECKED_WINDOW = 40
 PADDING_FACTOR_MAX = 4
 
 log = structlog.get_logger()
@@ -43,6 +44,8 @@ class Documents:
     offsets: Tensor
     """The index of each document's first token, followed by the number of tokens. In int32, on the device."""
     dense_mask: Callable[[], Tensor | None]
+    window: int | None
+    """The number of tokens that each token sees, including itself, if a document is longer."""
 
     @property
     def is_uneven(self) -> bool:
@@ -51,10 +54,14 @@ class Documents:
 
     @classmethod
     def of(
-        cls, lengths: Sequence[int], device: torch.device, dense_mask: Callable[[], Tensor | None]
+        cls,
+        lengths: Sequence[int],
+        device: torch.device,
+        dense_mask: Callable[[], Tensor | None],
+        window: int | None = None,
     ) -> Documents:
         offsets = torch.tensor([0, *accumulate(lengths)], dtype=torch.int32, device=device)
-        return cls(lengths, offsets, functools.cache(dense_mask))
+        return cls(lengths, offsets, functools.cache(dense_mask), window)
 
 
 Kernel: TypeAlias = Callable[[Tensor, Tensor, Tensor, Documents, float | None], Tensor]
@@ -77,7 +84,7 @@ def flash_attention(
         longest,
         longest,
         scale=scale,
-        window_size=(-1, 0),
+        window_size=((documents.window or 0) - 1, 0),
         enable_gqa=True,
     )
     assert isinstance(outputs, Tensor)
@@ -87,7 +94,7 @@ def flash_attention(
 def efficient_attention(
     query: Tensor, key: Tensor, value: Tensor, documents: Documents, scale: float | None
 ) -> Tensor:
-    """The kernel that PyTorch uses for nested tensors on older GPUs, in fp32, and on Windows."""
+    """The kernel that PyTorch uses for nested tensors on older GPUs, in fp32, and on Windows. It has no window."""
     offsets, longest = documents.offsets, max(documents.lengths)
     outputs: Tensor = torch.ops.aten._efficient_attention_forward(
         *(_with_heads(each, query.shape[1])[None] for each in (query, key, value)),
@@ -108,12 +115,11 @@ def attention_by_document(
     query: Tensor, key: Tensor, value: Tensor, documents: Documents, scale: float | None
 ) -> Tensor:
     """One call for each document. On a GPU, launching so many kernels would cost more than it saves."""
-    outputs = [
-        _attend(*parts, is_causal=True, scale=scale, enable_gqa=True)
-        for parts in zip(
-            *(torch.split(each, list(documents.lengths)) for each in (query, key, value)), strict=True
-        )
-    ]
+    split, outputs = (torch.split(each, list(documents.lengths)) for each in (query, key, value)), []
+    for length, *parts in zip(documents.lengths, *split, strict=True):
+        is_causal = length <= (documents.window or length)
+        mask = None if is_causal else _visible(length, documents.window).to(query.device)
+        outputs.append(_attend(*parts, attn_mask=mask, is_causal=is_causal, scale=scale, enable_gqa=True))
     return torch.cat(outputs)
 
 
@@ -155,9 +161,11 @@ def _mask(original: Callable[..., Tensor | None], *args: Any, **options: Any) ->
     if positions_BT is None or has_own_pattern or options.get("attention_mask") is not None:
         return dense_mask()
     lengths, window = document_lengths(positions_BT), options.get("local_size")
-    if window and window < max(lengths):
+    if not window or window >= max(lengths):
+        return Documents.of(lengths, positions_BT.device, dense_mask)
+    if window == getattr(options.get("config"), "attention_chunk_size", None):  # Chunks do not slide.
         return dense_mask()
-    return Documents.of(lengths, positions_BT.device, dense_mask)
+    return Documents.of(lengths, positions_BT.device, dense_mask, window)
 
 
 def _attention(
@@ -196,7 +204,11 @@ def _attend_within_documents(
     is_plain = not (args or changes_scores or options.get("dropout")) and key.shape[2] == query.shape[2]
     heads = tuple((each.shape[1], each.shape[3]) for each in tensors)
     kernel = checked_kernel(device, dtype, heads) if is_plain else None
-    if kernel is None or (kernel is efficient_attention and attention_mask.is_uneven):
+    if kernel is efficient_attention and (attention_mask.is_uneven or attention_mask.window):
+        kernel = None
+    elif kernel and attention_mask.window:
+        kernel = checked_kernel(device, dtype, heads, CHECKED_WINDOW)
+    if kernel is None:
         return original(module, query, key, value, attention_mask.dense_mask(), *args, **options)
     query_NHD, key_NHD, value_NHD = (each.transpose(1, 2).flatten(0, 1).to(dtype) for each in tensors)
     outputs_NHD = kernel(query_NHD, key_NHD, value_NHD, attention_mask, options.get("scaling")).to(given)
@@ -205,13 +217,13 @@ def _attend_within_documents(
 
 @functools.cache
 def checked_kernel(
-    device: torch.device, dtype: torch.dtype, heads: tuple[tuple[int, int], ...]
+    device: torch.device, dtype: torch.dtype, heads: tuple[tuple[int, int], ...], window: int | None = None
 ) -> Kernel | None:
     """Return the first kernel that agrees with masked attention, if any.
 
     ``heads`` has the number and the size of the heads of the queries, the keys and the values.
     """
-    documents = Documents.of(CHECKED_LENGTHS, device, lambda: None)
+    documents = Documents.of(CHECKED_LENGTHS, device, lambda: None, window)
 
     def run(kernel: Kernel) -> list[Tensor]:
         samples = (agreement.sample(sum(CHECKED_LENGTHS), *each, seed=n + 1) for n, each in enumerate(heads))
@@ -240,9 +252,13 @@ def checked_kernel(
 def _masked_attention(
     query: Tensor, key: Tensor, value: Tensor, documents: Documents, scale: float | None
 ) -> Tensor:
-    mask = torch.block_diag(*(torch.ones(length, length) for length in documents.lengths)).tril().bool()  # type: ignore[no-untyped-call]
+    mask = torch.block_diag(*(_visible(length, documents.window) for length in documents.lengths))  # type: ignore[no-untyped-call]
     tensors = (_with_heads(each, query.shape[1]) for each in (query, key, value))
     return _attend(*tensors, attn_mask=mask.to(query.device), scale=scale)
+
+
+def _visible(length: int, window: int | None) -> Tensor:
+    return torch.ones(length, length, dtype=torch.bool).tril().triu(1 - (window or length))
 
 
 def _attend(*tensors_NHD: Tensor, **options: Any) -> Tensor:
