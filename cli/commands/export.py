@@ -74,11 +74,12 @@ def export(
         ),
     ] = False,
     quantize: Annotated[
-        Literal["q8_0"] | None,
+        Literal["q8_0", "q4_k_m"] | None,
         typer.Option(
             "--quantize",
             case_sensitive=False,
-            help="Quantize a GGUF file to 8 bits, about half its 16-bit size.",
+            help="Quantize a GGUF file to 8 bits, about half its 16-bit size, or to 4 bits, about a third. q4_k_m needs"
+            " llama.cpp's llama-quantize.",
         ),
     ] = None,
     run: StoredRun = None,

@@ -21,7 +21,7 @@ class Export(Params, frozen=True):
     """None means the last merge, unless the best one is clearly better."""
     merged: bool = False
     """If True, merge the adapters into the base model and write the full model."""
-    quantize: Literal["q8_0"] | None = None
+    quantize: Literal["q8_0", "q4_k_m"] | None = None
     """The format of the matrices in a GGUF file. None means ``dtype``."""
     branch: int | None = None
     """The number of a kept branch, to export instead of the weights that ``which`` selects."""

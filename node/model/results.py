@@ -227,7 +227,7 @@ def _write_gguf(
         name=spec.name,
         run=run_id(spec).hex(),
         dtype=_DTYPES[request.dtype],
-        quantize=bool(request.quantize),
+        quantize=request.quantize,
     )
     modelfile = None if written.modelfile is None else str(written.modelfile)
     return {"modelfile": modelfile, "chats": model.chats, "notes": list(written.notes)}

@@ -56,6 +56,14 @@ def as_trained(model: Pretrained, *, context: int, is_new: bool, chats: bool) ->
     return _with_context(model, context) if earlier and context > earlier else model
 
 
+def with_untied_head(model: Pretrained) -> Pretrained:
+    untied = {"tie_word_embeddings": False}
+    fields = json.loads(model.config) | untied
+    if "text_config" in fields:
+        fields["text_config"] |= untied
+    return replace(model, config=as_json(fields))
+
+
 def trained_context(model: Pretrained) -> int | None:
     """Return None unless ``model`` comes from a run from scratch."""
     context = json.loads(model.config).get(TRAINED_CONTEXT)

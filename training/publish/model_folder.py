@@ -81,6 +81,12 @@ def write_model(
     receipt = Receipt.of_folder(folder, card.run_id)
     _check_destination(folder, receipt)
     adapter = task.spec.lora is not UNSET and not merged
+    if adapter and token_deltas.trained_rows(task.model) and task.base_rows().breaks_tie():
+        raise ModelFolderError(
+            "these adapters would be loaded with a wrong output head",
+            why="the base model stores its own head, but its config ties the head to the embeddings, and so would peft",
+            fix="export the whole model: gossamer export --merged --out FOLDER",
+        )
     includes_base = adapter and task.spec.name is UNSET and has_base
     card = replace(card, private_runs=private_runs_in(task, card.private_runs))
     with replacing_folder(folder, receipt.names.__contains__) as staging:

@@ -290,10 +290,13 @@ def save_model(directory: Path, name: str, *, template: str = "", dtype=torch.fl
         (directory / "chat_template.jinja").write_text(template)
 
 
-def tuned_model(directory: Path, *, lora: bool = True) -> tuple[TunedModel, dict[str, torch.Tensor]]:
+def tuned_model(
+    directory: Path, *, lora: bool = True, tokens=()
+) -> tuple[TunedModel, dict[str, torch.Tensor]]:
     """Return the model in ``directory`` with changed weights, and those weights."""
     pretrained = Pretrained.read(directory)
-    spec = parse_run_spec(TUNED + ("[model.lora]\nrank = 4\n" if lora else ""))
+    rows = f"train_tokens = {json.dumps(tokens)}\n" if tokens else ""
+    spec = parse_run_spec(TUNED + (f"[model.lora]\nrank = 4\n{rows}" if lora else ""))
     template = ModelEncoder(pretrained).template
     task = TunedModel(spec, pretrained, template, device=torch.device("cpu"), folder=directory)
     generator = torch.Generator().manual_seed(0)

@@ -13,6 +13,7 @@ import numpy as np
 import pytest
 import torch
 import transformers
+from safetensors.torch import load_file, save_file
 from tokenizers import AddedToken, Tokenizer, models, normalizers, pre_tokenizers
 
 from gossamer.common.errors import DiskFull, GossamerError
@@ -23,7 +24,9 @@ from gossamer.training.publish.gguf.export import write_gguf
 from gossamer.training.publish.gguf.modelfile import modelfile_text
 from gossamer.training.publish.gguf.ollama_template import ollama_template
 from gossamer.training.publish.gguf.vocabulary import PRE_TOKENIZERS, vocabulary_of
+from gossamer.training.publish.model_folder import write_model
 from gossamer.training.publish.unfinished import partial_path
+from tests.training.publish.cards import CARD
 from tests.training.publish.chat_templates import NUMBERED, TEMPLATES, render
 from tests.training.publish.gguf_models import (
     MODELS,
@@ -79,13 +82,52 @@ def test_q8_0_quantizes_the_matrices_that_have_whole_blocks(tmp_path, name, chan
     save_model(tmp_path / "base", name, **changes)
     task, weights = tuned_model(tmp_path / "base")
     write_gguf(tmp_path / "exact.gguf", task, weights, name="parrots", run="ab12")
-    write_gguf(tmp_path / "small.gguf", task, weights, name="parrots", run="ab12", quantize=True)
+    write_gguf(tmp_path / "small.gguf", task, weights, name="parrots", run="ab12", quantize="q8_0")
     (_, exact), (fields, small) = read(tmp_path / "exact.gguf"), read(tmp_path / "small.gguf")
     assert fields["general.file_type"] == gguf.LlamaFileType.MOSTLY_Q8_0
     assert small["blk.0.attn_output.weight"].tensor_type.name == "Q8_0"
     assert small["output_norm.weight"].tensor_type.name == "F32"
     for key, tensor in exact.items():
         assert (values_of(small[key]) - values_of(tensor)).abs().max() <= values_of(tensor).abs().max() / 127
+
+
+@pytest.mark.parametrize(
+    ("script", "message"),
+    [(None, "needs the program llama-quantize"), ("echo it failed >&2; exit 1", "has failed")],
+)
+def test_q4_k_m_without_a_working_quantizer_writes_nothing(tmp_path, monkeypatch, script, message):
+    save_model(tmp_path / "base", "smollm2")
+    (out := tmp_path / "out").mkdir()
+    monkeypatch.setenv("PATH", str(tmp_path))
+    if script:
+        (tmp_path / "llama-quantize").write_text(f"#!/bin/sh\n{script}\n")
+        (tmp_path / "llama-quantize").chmod(0o755)
+    with pytest.raises(GgufError, match=message):
+        write_gguf(out / "a.gguf", *tuned_model(tmp_path / "base"), name="a", run="ab12", quantize="q4_k_m")
+    assert not list(out.iterdir())
+
+
+@pytest.mark.parametrize(("lora", "is_copy"), [(True, False), (False, False), (True, True)])
+def test_a_stored_head_survives_although_the_config_ties_it(tmp_path, lora, is_copy):
+    save_model(base := tmp_path / "base", "smollm2")
+    stored = load_file(base / "model.safetensors")
+    embeddings = stored["model.embed_tokens.weight"]
+    stored["lm_head.weight"] = embeddings.clone() if is_copy else embeddings.flip(0)
+    save_file(stored, base / "model.safetensors", {"format": "pt"})
+    task, weights = tuned_model(base, lora=lora, tokens=["<|done|>"])
+    tokens = torch.tensor([[SPECIAL.index("<|done|>"), *range(20)]])
+    if lora and not is_copy:
+        with pytest.raises(GossamerError, match="wrong output head"):
+            write_model(tmp_path / "adapter", task, weights, merged=False, card=CARD)
+    write_model(tmp_path / "merged", task, weights, merged=True, card=CARD)
+    loaded = transformers.AutoModelForCausalLM.from_pretrained(tmp_path / "merged")
+    torch.testing.assert_close(loaded(tokens).logits, task.model(tokens), atol=1e-3, rtol=1e-3)
+    assert loaded.config.tie_word_embeddings == is_copy
+    write_gguf(tmp_path / "model.gguf", task, weights, name="parrots", run="ab12")
+    tensors = read(tmp_path / "model.gguf")[1]
+    assert ("output.weight" in tensors) != is_copy
+    head = tensors.get("output.weight", tensors["token_embd.weight"])
+    torch.testing.assert_close(values_of(head), loaded.lm_head.weight)
 
 
 def test_experts_are_stacked_in_order(tmp_path):
@@ -164,7 +206,7 @@ def test_edited_modelfile_is_kept(tmp_path, plain):
 def test_failed_export_leaves_the_earlier_file(tmp_path, plain, monkeypatch):
     out = tmp_path / "out" / "model.gguf"
     out.parent.mkdir()
-    write_gguf(out, *plain, name="parrots", run="ab12", quantize=True)
+    write_gguf(out, *plain, name="parrots", run="ab12", quantize="q8_0")
     earlier = {file.name: file.read_bytes() for file in out.parent.iterdir()}
     with partial_path(out).open("wb") as other:
         fcntl.flock(other, fcntl.LOCK_EX)

@@ -9,6 +9,7 @@ import json
 import shutil
 import subprocess
 
+import gguf
 import numpy as np
 import pytest
 import torch
@@ -77,8 +78,27 @@ def test_full_fine_tune_in_half_precision(tmp_path, dtype):
 def test_q8_0_stays_close_to_the_model(tmp_path):
     save_model(tmp_path / "base", "smollm2")
     task, weights = tuned_model(tmp_path / "base")
-    write_gguf(tmp_path / "model.gguf", task, weights, name="parrots", run="ab12", quantize=True)
+    write_gguf(tmp_path / "model.gguf", task, weights, name="parrots", run="ab12", quantize="q8_0")
     assert relative_error(task, *tokens_and_logits(tmp_path / "model.gguf", TEXT)) < 0.3
+
+
+def test_q4_k_m_is_written_by_llama_cpp_and_leaves_nothing_behind(tmp_path):
+    save_model(tmp_path / "base", "smollm2", hidden_size=256, intermediate_size=256)
+    task, weights = tuned_model(tmp_path / "base")
+    (out := tmp_path / "out").mkdir()
+    write_gguf(out / "model.gguf", task, weights, name="parrots", run="ab12", quantize="q4_k_m")
+    assert {each.name for each in out.iterdir()} == {
+        "model.gguf",
+        "model.Modelfile",
+        ".model.gguf.export.json",
+    }
+    reader = gguf.GGUFReader(out / "model.gguf")
+    assert reader.get_field("general.file_type").contents() == gguf.LlamaFileType.MOSTLY_Q4_K_M
+    assert gguf.GGMLQuantizationType.Q4_K in {each.tensor_type for each in reader.tensors}
+    tokens, logits = tokens_and_logits(out / "model.gguf", TEXT)
+    with torch.no_grad():
+        expected = task.model(torch.tensor([tokens]))[0, -1]
+    assert torch.cosine_similarity(logits, expected, dim=0) > 0.8
 
 
 @pytest.mark.parametrize("name", ["llama2", "mistral", "gemma3_text", "gemma4", "phi3"])

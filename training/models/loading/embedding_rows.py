@@ -30,11 +30,30 @@ class EmbeddingRows:
         self._skeleton = skeleton = huggingface.build(config, torch.device("meta"))
         self._checkpoint = Checkpoint(files)
         parameters, stored = dict(skeleton.named_parameters(remove_duplicate=False)), self._checkpoint.tensors
-        self._stored = {
-            parameters[source.names[0]]: stored[source.keys[0]]
+        self._by_name = {
+            source.names[0]: stored[source.keys[0]]
             for source in sources_of(skeleton, stored)
             if isinstance(source, Renamed) and source.names[0] in parameters
         }
+        self._stored = {parameters[name]: tensor for name, tensor in self._by_name.items()}
+
+    def breaks_tie(self) -> bool:
+        """Return whether the config ties the head to the embeddings, but the files have a different one.
+
+        transformers then uses the stored head, whereas other programs believe the config.
+        """
+        weight, named = self._skeleton.get_input_embeddings().weight, self._skeleton.named_parameters
+        names = [name for name, each in named(remove_duplicate=False) if each is weight]
+        copies, step = (
+            [self._by_name[name] for name in names if name in self._by_name],
+            BLOCK_VALUES // weight.shape[1],
+        )
+        blocks = [slice(start, min(start + step, len(weight))) for start in range(0, len(weight), step)]
+        return any(
+            not torch.equal(copies[0][rows].float(), other[rows].float())
+            for other in copies[1:]
+            for rows in blocks
+        )
 
     def read(self, path: str, ids: Sequence[int]) -> Tensor:
         """Return the rows ``ids`` of the layer at ``path``, in fp32."""

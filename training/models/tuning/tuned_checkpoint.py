@@ -35,7 +35,7 @@ def tuned_config(task: TunedModel, dtype: torch.dtype | None = None) -> str:
     if dtype is None:
         files = [] if task.folder is None else task.pretrained.weights_in(task.folder)
         dtype = pretrained_weights.stored_dtype(files)
-    fields = without_quantization(json.loads(task.described.config))
+    fields = without_quantization(json.loads(task.exported.config))
     return as_json(fields | {"dtype": str(dtype).removeprefix("torch.")})
 
 

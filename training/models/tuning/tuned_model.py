@@ -13,7 +13,7 @@ from gossamer.training.models import huggingface
 from gossamer.training.models.adapters import lora, token_deltas
 from gossamer.training.models.definition import towers
 from gossamer.training.models.definition.attachments import read_attachments
-from gossamer.training.models.description import as_trained
+from gossamer.training.models.description import as_trained, with_untied_head
 from gossamer.training.models.forward.packed_inputs import take_packed_inputs
 from gossamer.training.models.loading import pretrained_weights
 from gossamer.training.models.loading.embedding_rows import EmbeddingRows
@@ -66,6 +66,13 @@ class TunedModel:
         return as_trained(
             self.pretrained, context=self.spec.context, is_new=bool(self.spec.from_scratch), chats=self.chats
         )
+
+    @cached_property
+    def exported(self) -> Pretrained:
+        """``described``, for an export of the whole model. This may read the base's weights. Raises PretrainedError."""
+        if self.folder is None or not self.base_rows().breaks_tie():
+            return self.described
+        return with_untied_head(self.described)
 
     def files(self) -> dict[str, bytes]:
         """Return the trained model's files by name, except its weights. Raises PretrainedError."""

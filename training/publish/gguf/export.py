@@ -6,9 +6,10 @@ import itertools
 import math
 import re
 from collections.abc import Iterable, Iterator, Mapping
-from contextlib import closing
+from contextlib import closing, nullcontext
 from dataclasses import dataclass
 from pathlib import Path
+from typing import Literal
 
 import gguf
 import torch
@@ -28,11 +29,14 @@ from gossamer.training.publish.gguf import modelfile
 from gossamer.training.publish.gguf.architectures import architecture_of
 from gossamer.training.publish.gguf.errors import GgufError
 from gossamer.training.publish.gguf.ollama_template import ollama_template, placeholder_conversation
+from gossamer.training.publish.gguf.quantizer import quantizing
 from gossamer.training.publish.gguf.tensor_file import write_tensor_file
 from gossamer.training.publish.gguf.vocabulary import vocabulary_of
 from gossamer.training.publish.license import License
 from gossamer.training.publish.receipt import Receipt
 from gossamer.training.tokens.tokenization import ModelEncoder
+
+Quantization = Literal["q8_0", "q4_k_m"]
 
 _SAMPLING_KEYS = {
     "temperature": "temperature",
@@ -59,11 +63,11 @@ def write_gguf(
     name: str,
     run: str,
     dtype: torch.dtype | None = None,
-    quantize: bool = False,
+    quantize: Quantization | None = None,
 ) -> WrittenGguf:
     """Export the whole model with the trained ``weights`` as ``dtype``, by default the base model's.
 
-    ``quantize`` stores the matrices in Q8_0 instead. Nothing is written if the model cannot be converted.
+    ``quantize`` is another format for the matrices. Nothing is written if the model cannot be converted.
     Raises GossamerError or OSError.
     """
     if out.is_dir():
@@ -72,7 +76,7 @@ def write_gguf(
             why="a GGUF model is a single file",
             fix=["remove the folder", "or choose another name: gossamer export --out PATH"],
         )
-    conversion = _Conversion(task.described, chats=task.chats, style=task.prompt_style)
+    conversion = _Conversion(task.exported, chats=task.chats, style=task.prompt_style)
     files = [] if task.folder is None else task.pretrained.weights_in(task.folder)
     dtype = dtype or pretrained_weights.stored_dtype(files)
     base = None if task.spec.name is UNSET else task.spec.name
@@ -126,7 +130,7 @@ class _Conversion:
         tensors: Iterable[tuple[str, Tensor]],
         *,
         dtype: torch.dtype,
-        quantize: bool,
+        quantize: Quantization | None,
         name: str,
         base: str | None,
         license: License,
@@ -137,15 +141,12 @@ class _Conversion:
         self._describe_tokenizer(writer)
         _describe_sampling(writer, self._sampling)
         converted = (part for item in tensors for part in self._architecture.convert(*item))
-        write_tensor_file(
-            out,
-            receipt,
-            writer,
-            self._planned,
-            itertools.chain(self._computed, converted),
-            dtype,
-            quantize=quantize,
-        )
+        parts, is_q8_0 = itertools.chain(self._computed, converted), quantize == "q8_0"
+        with (
+            receipt.replacing(out) as staged,
+            quantizing(staged, quantize) if quantize and not is_q8_0 else nullcontext(staged) as file,
+        ):
+            write_tensor_file(file, writer, self._planned, parts, dtype, quantize=is_q8_0, shown=out)
         path, problem = self._write_modelfile(out, receipt, license)
         return WrittenGguf(path, (*self._notes(), *([problem] if problem else [])))
 

@@ -1,7 +1,6 @@
 """Writes a GGUF file one tensor at a time, in whatever order the tensors arrive.
 
-The file gets its final name only when it is complete. Until then it is a sparse file of the final size, so
-another process can tell the progress from its allocated blocks.
+Until it is complete, it is a sparse file of the final size, whose allocated blocks show the progress.
 """
 
 from __future__ import annotations
@@ -20,7 +19,6 @@ from numpy.typing import NDArray
 
 from gossamer.training.publish.gguf.architectures import Part
 from gossamer.training.publish.gguf.errors import unsupported
-from gossamer.training.publish.receipt import Receipt
 from gossamer.training.publish.unfinished import check_free_space
 
 _FILE_TYPES = {
@@ -57,39 +55,39 @@ class _Slot:
 
 
 def write_tensor_file(
-    out: Path,
-    receipt: Receipt,
+    path: Path,
     writer: gguf.GGUFWriter,
     planned: Sequence[Part],
     parts: Iterable[Part],
     dtype: torch.dtype,
     *,
     quantize: bool,
+    shown: Path,
 ) -> None:
     """Write the metadata in ``writer`` and the values in ``parts``. Raises GossamerError or OSError.
 
     ``planned`` has the names and shapes of all tensors. Other ``parts``, such as a copy of a tied one, are skipped.
     With ``quantize``, matrices are stored in Q8_0 if their rows consist of whole blocks.
+    Errors call the file ``shown``.
     """
     writer.add_file_type(gguf.LlamaFileType.MOSTLY_Q8_0 if quantize else _FILE_TYPES[dtype])
     if quantize:
         writer.add_quantization_version(gguf.GGML_QUANT_VERSION)
     slots, size = _allocate(writer, planned, dtype, quantize)
-    with receipt.replacing(out) as partial:
-        check_free_space(out, size + HEADER_BYTES_MAX)
-        with contextlib.closing(writer):
-            writer.write_header_to_file(partial)
-            writer.write_kv_data_to_file()
-            writer.write_ti_data_to_file()
-        start = writer.ggml_pad(partial.stat().st_size, writer.data_alignment)
-        with partial.open("r+b") as file:
-            file.truncate(start + size)
-            for part in parts:
-                if part.name in slots:
-                    _write_part(file, start, slots[part.name], part)
-            for name, slot in slots.items():
-                if slot.written != slot.size:
-                    raise unsupported(f"its checkpoint does not have the tensor {name} in the usual form")
+    check_free_space(shown, size + HEADER_BYTES_MAX)
+    with contextlib.closing(writer):
+        writer.write_header_to_file(path)
+        writer.write_kv_data_to_file()
+        writer.write_ti_data_to_file()
+    start = writer.ggml_pad(path.stat().st_size, writer.data_alignment)
+    with path.open("r+b") as file:
+        file.truncate(start + size)
+        for part in parts:
+            if part.name in slots:
+                _write_part(file, start, slots[part.name], part)
+    for name, slot in slots.items():
+        if slot.written != slot.size:
+            raise unsupported(f"its checkpoint does not have the tensor {name} in the usual form")
 
 
 def _allocate(
