@@ -60,6 +60,7 @@ def test_the_estimate_includes_the_activations_of_an_evaluation(tmp_path):
     ).train_and_merge()
 
 
+@pytest.mark.timeout(1800)  # It compiles a model of full size.
 def test_large_adapters_on_a_4_bit_base(card, tmp_path):
     config = (
         MODELS["Qwen3-8B"] if card.free_gib > 20 else MODELS["Qwen3-4B"] if card.free_gib > 10 else QWEN3_1_7B
