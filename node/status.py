@@ -234,7 +234,27 @@ class SourceResult(msgspec.Struct, frozen=True, kw_only=True):
     share: float
     loss_before: float | None
     loss_after: float | None
+    bits_per_byte_before: float | None = None
+    bits_per_byte_after: float | None = None
     verdict: Verdict
+    text: str
+
+
+class PairsResult(msgspec.Struct, frozen=True, kw_only=True):
+    """The shares of the run's sentence pairs in which the model prefers the right sentence."""
+
+    count: int
+    accuracy_before: float | None
+    accuracy_after: float
+    margin: float | None
+    """Half the width of the 95% confidence interval of the change."""
+    verdict: Verdict
+
+
+class Finding(msgspec.Struct, frozen=True):
+    """One piece of a result's evidence. The terminal, the model card and the dashboard each list them all."""
+
+    label: str
     text: str
 
 
@@ -246,7 +266,13 @@ class RunResult(msgspec.Struct, frozen=True, kw_only=True):
     loss_after: float | None
     standard_error: float | None
     """Of the difference between the two; None if it is unknown, or too little data is held out."""
+    bits_per_byte_before: float | None = None
+    """On the same data. None for a classifier, and for a result from before version 0.7.0."""
+    bits_per_byte_after: float | None = None
+    pairs: PairsResult | None = None
     verdict: Verdict
+    """It holds for the held-out data of the first source, and follows the bits per byte where they are known."""
+    findings: list[Finding] = []
     also_trained: float = 0.0
     """The share of the held-out text that was also trained on."""
     sources: list[SourceResult] = []
@@ -278,12 +304,11 @@ class RunResult(msgspec.Struct, frozen=True, kw_only=True):
         """Return the labels and sentences that a terminal shows."""
         rows = [
             ("result", self.verdict_text),
-            ("loss", self.loss_text),
+            *((each.label, each.text) for each in self.findings),
             ("merge", self.choice_text),
             ("shares", self.members_text),
             ("privacy", self.privacy_text),
             ("alone", self.alone_text),
-            *(("source", each.text) for each in self.sources),
             ("note", self.forgetting_text),
         ]
         return [(label, text) for label, text in rows if text]

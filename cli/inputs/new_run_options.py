@@ -11,6 +11,7 @@ from typing import Annotated, Any, Literal
 
 import typer
 
+from gossamer.cli.common import parse_path
 from gossamer.cli.inputs.data_options import SHARE_DATA_HELP, DataOptions
 from gossamer.cli.inputs.durations import time_argument
 from gossamer.cli.inputs.length_options import LengthOptions
@@ -110,6 +111,13 @@ _MIX = _option(
     " Needs --model and --share-data.",
     metavar="WEIGHTS",
 )
+_PAIRS = _option(
+    "--pairs",
+    "Table of right and wrong sentences, on which the result reports the accuracy before and after the run. It is"
+    " never trained, and every member receives it. Needs --model.",
+    metavar="FILE",
+    parser=parse_path,
+)
 _NAME = _option(
     "--name",
     "Name of the run, which lists of runs and swarms show. Defaults to the name of the model or the spec file.",
@@ -189,6 +197,7 @@ class NewRunOptions:
     name: Annotated[str | None, _NAME] = None
     share_data: Annotated[bool, _option("--share-data", SHARE_DATA_HELP)] = False
     mix: Annotated[str | None, _MIX] = None
+    pairs: Annotated[Path | None, _PAIRS] = None
     steward: Annotated[list[str] | None, _STEWARD] = None
     lora: Annotated[bool, _LORA] = False
     rank: Annotated[int | None, _RANK] = None
@@ -221,6 +230,7 @@ class NewRunOptions:
             model=model,
             data=data,
             mix=mix,
+            pairs=self.pairs,
             length=self.length,
             usage=self.usage,
             lora=lora,
@@ -258,6 +268,7 @@ class NewRunOptions:
             *(("--data", each) for each in self.data or ()),
             ("--epsilon", self.epsilon),
             ("--mix", self.mix),
+            ("--pairs", self.pairs),
             ("--share-data", self.share_data),
             ("--name", self.name),
             *(("--steward", each) for each in self.steward or ()),

@@ -31,6 +31,7 @@ from gossamer.node.home.folder import AlreadyRunning, Home
 from gossamer.node.planning.length import find_local_model
 from gossamer.node.planning.shared_machine import check_node_count, measure_devices, with_shares
 from gossamer.node.runs import subspace_files
+from gossamer.node.runs.pair_files import copy_pairs
 from gossamer.node.shared_data.origins import remember_origins
 from gossamer.p2p.identity.swarm_key import SwarmKey
 from gossamer.training.data.parsing.columns import NO_COLUMNS, Columns
@@ -110,6 +111,7 @@ def prepare_nodes(plan: LaunchPlan) -> tuple[list[NodeProcess], list[NodeProcess
     _assign_devices([*swarm, *alone], plan)
     for node in (*swarm, *alone):
         subspace_files.copy_subspace(plan.spec, supervisor_home(plan.folder), node.home)
+        copy_pairs(plan.spec, supervisor_home(plan.folder), node.home)
         if plan.mixed_data:
             remember_origins(node.home, plan.spec, plan.mixed_data)
     return swarm, alone

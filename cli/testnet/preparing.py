@@ -34,6 +34,7 @@ from gossamer.node.planning.founder import as_requested, founder_of
 from gossamer.node.planning.length import Length, find_local_model, plan_length
 from gossamer.node.planning.new_run import plan_run
 from gossamer.node.planning.request import LengthRequest, RunRequest
+from gossamer.node.runs.pair_files import copy_pairs
 from gossamer.node.runs.spec_files import read_in_home
 from gossamer.node.starting.base_model import base_of, inspecting_trainer, needs_base_model, pin_base_model
 from gossamer.training.spec.run_spec import RunSpec, check_startable, load_run_spec, run_id
@@ -142,6 +143,7 @@ def _spec_from_file(
 ) -> RunSpec:
     read = read_in_home(home, file)
     spec = read.spec
+    copy_pairs(spec, common.home, home)
     if read.note:
         common.hint(f"note      {read.note}")
     if spec.start and (base is None or spec.one_byte):

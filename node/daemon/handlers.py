@@ -1,13 +1,16 @@
-"""Control-socket handlers of a training node. Only ``evaluate`` and a raw ``sample`` pause training for long."""
+"""Control-socket handlers of a training node. Only evaluations and a raw ``sample`` pause training for long."""
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
+from pathlib import Path
 from typing import Any
 
 import trio
 from msgspec.structs import replace
+from torch import Tensor
 
+from gossamer.common.background import in_thread
 from gossamer.common.errors import GossamerError
 from gossamer.node.base.base_location import base_files
 from gossamer.node.daemon.contact_handlers import ContactHandlers
@@ -25,6 +28,7 @@ from gossamer.node.daemon.control.socket import (
     PreviewMerge,
     Resume,
     Rollback,
+    Score,
     VerifyLogs,
 )
 from gossamer.node.daemon.generation import TextGenerator
@@ -35,13 +39,15 @@ from gossamer.node.daemon.result_recorder import ResultRecorder
 from gossamer.node.downloads.progress import TimeLeft
 from gossamer.node.history.training_record import training_record
 from gossamer.node.mode import Mode, chosen_best_of
-from gossamer.node.model.choosing import choose_merge
+from gossamer.node.model.choosing import choose_merge, choose_weights
 from gossamer.node.model.export_request import Export
-from gossamer.node.model.requests import MeasureLoss, WriteExport, evaluation_reply
+from gossamer.node.model.requests import MeasureLoss, ScoreSample, WriteExport, evaluation_reply
 from gossamer.node.model.results import with_result
+from gossamer.node.model.weights import ModelKind
 from gossamer.node.node import Node
 from gossamer.node.peers import stewards
 from gossamer.node.progress.pause import check_pausable, check_trains
+from gossamer.node.result.score_table import Scored, ScoreRow, score_rows
 from gossamer.node.status import (
     FinishVotes,
     LogStatus,
@@ -54,7 +60,9 @@ from gossamer.node.status import (
 )
 from gossamer.p2p.identity.keys import is_peer_id
 from gossamer.p2p.transport import PeerId
+from gossamer.training.data.evaluation.sample import Sample
 from gossamer.training.inner.document_losses import DocumentLosses
+from gossamer.training.inner.scoring.scorer import Scores
 from gossamer.training.spec.earlier import EarlierSpec
 
 AGREEMENT_S_MAX = 60.0
@@ -102,6 +110,7 @@ class NodeHandlers(ContactHandlers):
             "foretell_merge": self.preview_merge,
             "export": self.export,
             "evaluate": self.evaluate,
+            "score": self.score,
             "sample": self._generator.sample,
             "chat": self._generator.chat,
             "logs": self.logs,
@@ -199,7 +208,25 @@ class NodeHandlers(ContactHandlers):
         losses = await self._model.ask(MeasureLoss(request.bytes_max), DocumentLosses, tensors)
         if weights is not None and request.which != "live" and request.bytes_max is None:
             await self._results.record(weights)
-        return evaluation_reply(losses.mean, self._model.facts, request.bytes_max)
+        return evaluation_reply(losses, self._model.facts, request.bytes_max)
+
+    async def score(self, request: Score) -> list[ScoreRow]:
+        command = ScoreSample(await in_thread(Sample.read, Path(request.path)), request.context)
+
+        async def read(kind: ModelKind) -> Mapping[str, Tensor]:
+            return (
+                await self._mode.initial_weights()
+                if kind == "base"
+                else (await self._mode.weights(kind)).tensors
+            )
+
+        async def scored(kind: ModelKind, tensors: Mapping[str, Tensor]) -> Scored:
+            scores = await self._model.ask(command, Scores, tensors)
+            return Scored(kind, self._model.facts.base_precision or "fp32", scores)
+
+        own = await scored(*await choose_weights(request.which, chosen_best_of(self._mode), read))
+        base = [] if own.model == "base" else [await scored("base", await read("base"))]
+        return await in_thread(score_rows, [*base, own])
 
     async def logs(self, _: GetLogs) -> list[LogStatus]:
         return self._mode.describe_logs()

@@ -53,6 +53,7 @@ from gossamer.node.node import LATE_S_MAX
 from gossamer.node.peers.contact import parse_bootstrap
 from gossamer.node.runs.subspace_files import own_subspace
 from gossamer.node.shared_data.origins import origin_of
+from gossamer.node.shared_data.pairs import obtain_pairs
 from gossamer.node.shared_data.source import DataSource, names_data_set, warn_of_unused_data
 from gossamer.node.state.checkpoints import Checkpoints
 from gossamer.node.trainer.building import check_data, data_location, warn_of_unused_gpu
@@ -123,6 +124,8 @@ async def open_training(
         yield Training(program, ProgramsModel(spec, folder, lambda: program.program_device))
         return
     source = BaseSource(path=config.base_path, store=store, providers=providers, downloading=downloading)
+    if spec.pairs:
+        await obtain_pairs(context.home, spec.pairs, store, providers)
     with ExitStack() as stack:
         if spec.probes_weights:
             learner = await _build_one_byte(context, source)

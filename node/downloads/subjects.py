@@ -28,4 +28,5 @@ class Subject:
 
 MODEL = Subject("model", "base model", "--base", BaseError)
 SUBSPACE = Subject("subspace", "subspace", "", BaseError)
+PAIRS = Subject("pairs", "sentence pairs", "", DataError)
 DATA = Subject("data", "shared data", "--data", DataError)

@@ -100,7 +100,7 @@ def has_plain_completions(spec: RunSpec, model: TunedModel | None, setting: bool
 
 
 async def stored_initial_weights(
-    home: Home, run: PastRun, task: Task | TunedModel, layout: ParameterLayout, peer: str = ""
+    home: Home, run: PastRun, task: Task | TunedModel | None, layout: ParameterLayout, peer: str = ""
 ) -> dict[str, Tensor]:
     """Return the weights with which the run began. Only built-in models depend on ``peer``. Raises GossamerError."""
     spec, store = run.spec, await open_store(LocalDisk(home.run_folder(run.id)))
@@ -109,9 +109,9 @@ async def stored_initial_weights(
         values = None if start is None else await flat_adapters(store, run, layout, start)
     else:
         values = await read_start(store, spec, layout.total)
-    return (
-        untrained_weights(spec, task, trained_shapes(task), peer) if values is None else layout.views(values)
-    )
+    if values is not None:
+        return layout.views(values)
+    return untrained_weights(spec, task, trained_shapes(task) if task else {}, peer)
 
 
 async def stored_model(home: Home, run: PastRun, spec: RunSpec) -> tuple[TunedModel | None, ParameterLayout]:

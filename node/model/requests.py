@@ -13,6 +13,8 @@ import msgspec
 from gossamer.node.model.chat_request import Chat, ChatReply
 from gossamer.node.model.export_request import Export
 from gossamer.node.model.weights import ModelKind, Provenance
+from gossamer.training.data.evaluation.sample import Sample
+from gossamer.training.inner.document_losses import DocumentLosses
 from gossamer.training.models.templates.prompt_style import PromptStyle
 from gossamer.training.publish.model_card import TrainingRecord
 
@@ -39,10 +41,11 @@ class ModelFacts(msgspec.Struct, frozen=True, kw_only=True):
     unlearnable_tokens: tuple[str, ...] = ()
 
 
-def evaluation_reply(loss: float, facts: ModelFacts, bytes_max: int | None) -> dict[str, Any]:
+def evaluation_reply(losses: DocumentLosses, facts: ModelFacts, bytes_max: int | None) -> dict[str, Any]:
     held_out_bytes = facts.held_out_bytes or 0
     return {
-        "loss": loss,
+        "loss": losses.mean,
+        "bits_per_byte": losses.bits_per_byte,
         "unit": facts.unit,
         "held_out_bytes": min(held_out_bytes, bytes_max or held_out_bytes),
         "held_out_digest": facts.held_out_digest,
@@ -54,9 +57,16 @@ class _Request(msgspec.Struct, frozen=True, tag=True):
 
 
 class MeasureLoss(_Request, frozen=True):
-    """-> DocumentLosses: the held-out losses of the weights."""
+    """-> DocumentLosses: the held-out losses of the weights. Those of all held-out data come with their scores."""
 
     bytes_max: int | None
+
+
+class ScoreSample(_Request, frozen=True):
+    """-> Scores: those of the weights on other data than the run's."""
+
+    sample: Sample
+    context: int | None
 
 
 class AnswerHeldOut(_Request, frozen=True):
@@ -114,6 +124,7 @@ class Generated(msgspec.Struct, frozen=True):
 
 ModelRequest = (
     MeasureLoss
+    | ScoreSample
     | AnswerHeldOut
     | WriteExport
     | ContinueText

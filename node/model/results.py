@@ -106,6 +106,8 @@ def write_result(
                 tokens=provenance.tokens,
                 loss_before=result.loss_before if result else None,
                 loss_after=result.loss_after if result else None,
+                bits_before=result.bits_per_byte_before if result else None,
+                bits_after=result.bits_per_byte_after if result else None,
                 sentences=_sentences(result, record) if result else (),
                 has_start=bool(spec.start),
                 merge=None if merge is None else merge.height,
@@ -165,8 +167,7 @@ def _sentences(result: RunResult, record: TrainingRecord) -> list[str]:
     shares = "" if record.members else result.members_text  # Otherwise the card has a table of them.
     texts = (
         result.verdict_text,
-        result.loss_text and f"loss: {result.loss_text}",
-        *(f"on {each.text}" for each in result.sources),
+        *(f"{each.label}: {each.text}" for each in result.findings),
         shares and f"shares: {shares}",
         result.alone_text,
     )

@@ -31,6 +31,7 @@ from gossamer.node.model.requests import (
     MeasureLoss,
     ModelFacts,
     ModelRequest,
+    ScoreSample,
     WriteExport,
 )
 from gossamer.node.model.results import write_result
@@ -43,6 +44,7 @@ from gossamer.training.devices.capabilities import is_thread_safe
 from gossamer.training.inner.document_losses import HeldOutScorer
 from gossamer.training.inner.initial_weights import trained_shapes, untrained_weights
 from gossamer.training.inner.language_task import LanguageTask
+from gossamer.training.inner.scoring.context import SCORING_REMEDY, run_context
 from gossamer.training.inner.tasks import Task, data_digest
 from gossamer.training.models.adapters import lora
 from gossamer.training.models.definition import towers
@@ -89,14 +91,24 @@ class ModelService:
         """Return whether ``request`` must run between two steps. Any other may run on any thread."""
         if isinstance(request, BeginAnswer | AdvanceAnswer | EndAnswer):
             return self._alternates
-        return isinstance(request, MeasureLoss | AnswerHeldOut | ContinueText)
+        return isinstance(request, MeasureLoss | ScoreSample | AnswerHeldOut | ContinueText)
 
     def answer(self, request: ModelRequest, weights: Mapping[str, Tensor]) -> object:
         match request:
             case MeasureLoss(bytes_max=bytes_max):
                 with explain_out_of_memory("loading the base model", remedy=OUT_OF_MEMORY_REMEDY):
                     weights = weights or self._untrained()
-                return self._scorer.losses(weights, bytes_max)
+                return (
+                    self._scorer.losses(weights, bytes_max)
+                    if bytes_max
+                    else self._scorer.with_scores(weights)
+                )
+            case ScoreSample(sample=sample, context=wanted):
+                context = run_context(
+                    self._spec, self._language.pretrained if self._language else None, wanted
+                )
+                with explain_out_of_memory("scoring the model", remedy=SCORING_REMEDY):
+                    return self._scorer.score(weights or self._untrained(), sample, context)
             case AnswerHeldOut():
                 with explain_out_of_memory("running the model", remedy=OUT_OF_MEMORY_REMEDY):
                     return self._answer_held_out(weights)

@@ -34,6 +34,7 @@ from gossamer.node.runs.lineage import continued_rate, with_earlier, with_rate_i
 from gossamer.node.runs.past_runs import PastRun, has_model
 from gossamer.node.runs.run_options import load_run_config
 from gossamer.node.runs.stored_run import StoredRun
+from gossamer.node.shared_data.pinning_pairs import with_pairs_checked_in
 from gossamer.training.data.loading.location import DataLocation
 from gossamer.training.data.parsing.columns import Columns
 from gossamer.training.spec import defaults
@@ -129,6 +130,7 @@ def plan_continued_run(
         spec = replace(spec, optimizer=with_learning_rate(spec.optimizer, continued_rate(spec, trained)))
     if (has_same_data or _shares_same_files(past.spec, spec)) and _has_same_sequences(past.spec, spec):
         spec = with_reading_of(past, spec)
+    spec = spec if keeps_data else with_pairs_checked_in(spec, location, home)
     spec = with_earlier(with_budget_after(past.spec, spec, request), trained)
     return RunPlan(dataclasses.replace(length, spec=spec), context=context, warnings=warnings)
 

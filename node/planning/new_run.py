@@ -10,6 +10,7 @@ import msgspec
 
 from gossamer.common.errors import UsageError
 from gossamer.node.home.config import NodeConfig
+from gossamer.node.home.folder import Home
 from gossamer.node.planning.data_files import (
     DataSummary,
     data_spec,
@@ -42,6 +43,7 @@ from gossamer.node.planning.shared_data import DataToShare
 from gossamer.node.planning.shared_machine import check_room
 from gossamer.node.planning.step_time import LocalModel
 from gossamer.node.planning.text_checks import text_warnings
+from gossamer.node.shared_data.pinning_pairs import read_run_pairs, with_pairs
 from gossamer.training.data.loading.location import DataLocation
 from gossamer.training.spec import defaults
 from gossamer.training.spec.models import MlpSpec
@@ -66,6 +68,7 @@ def plan_run(request: RunRequest, config: NodeConfig, doing: Doing) -> RunPlan:
 def _plan_job(request: RunRequest, config: NodeConfig, doing: Doing) -> RunPlan:
     if request.epsilon:
         return _plan_private(with_private_length(request), config, doing)
+    pairs = read_run_pairs(request.pairs) if request.pairs else []
     # A model often is too large to train whole, which the user should learn before any data is downloaded.
     model = inspect_requested_model(request, config) if request.asks_for_all_weights else None
     to_share = DataToShare.of(request.data) if request.share_data else None
@@ -92,6 +95,9 @@ def _plan_job(request: RunRequest, config: NodeConfig, doing: Doing) -> RunPlan:
         if request.mix.paths:
             spec, location = with_mixture(tune.spec, tune.model.pretrained, location, request, config)
             tune = replace(tune, spec=spec)
+        if pairs:
+            home = Home.at(request.home_folder) if request.home_folder else None
+            tune = replace(tune, spec=with_pairs(tune.spec, pairs, location, home))
         plan_model = _plan_pretraining if tune.pretraining else _plan_fine_tune
         plan = plan_model(tune, request, location, data, config, doing)
         plan = replace(plan, warnings=text_warnings(plan.spec, tune.model.pretrained, data))

@@ -76,6 +76,8 @@ class RunRequest:
     """A Hugging Face model's name or folder. Without one, a small built-in model is trained from scratch."""
     data: Path | None = None
     mix: Mix = Mix()
+    pairs: Path | None = None
+    """A table of sentence pairs for the result."""
     length: LengthRequest = LengthRequest()
     usage: DataUsage = DataUsage()
     lora: bool = False
@@ -108,6 +110,7 @@ class RunRequest:
             "--lora": self.lora,
             "--sized-for": self.sized_for,
             "--one-byte": self.one_byte,
+            "--pairs": self.pairs,
         }
         for flag, value in tuning.items():
             if value and self.model is None:
@@ -116,6 +119,8 @@ class RunRequest:
             self._check_privacy()
         if self.mix.paths and not (self.model and self.share_data):
             raise UsageError("--mix needs --model and --share-data: all members train on the same mixture")
+        if self.pairs and self.usage.held_out == 0:
+            raise UsageError("--pairs are scored together with the held-out data: leave out --held-out none")
         if self.stewards and not self.public:
             raise UsageError("--steward is for public runs, because friends decide by vote: add --public")
         if self.size and not self.from_scratch:
@@ -141,6 +146,7 @@ class RunRequest:
             "--full": (self.full, "trains all weights, and private training needs adapters"),
             "--from-scratch": (self.from_scratch, "trains all weights, and private training needs adapters"),
             "--one-byte": (self.one_byte, "sends gradients without noise"),
+            "--pairs": (self.pairs, "is for the model card, and that of a private run has no result"),
             "--patience": (self.length.patience, "reveals the loss on held-out records"),
             "--for": (self.length.time_s, "derives the run's steps from the lengths of your records"),
             "--public": (self.public, "checks strangers by their updates' directions, which the noise hides"),

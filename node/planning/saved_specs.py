@@ -100,6 +100,7 @@ def given_options(request: RunRequest) -> dict[str, str]:
         "--sized-for": request.sized_for,
         "--mix": [(fixed_path(path), share) for path, share in zip(mix.paths, mix.shares, strict=True)]
         or None,
+        "--pairs": request.pairs and (_content(request.pairs) or request.pairs),
         "--public": "" if request.public else None,
         "--steward": sorted(request.stewards) or None,
         "--traffic": request.traffic,

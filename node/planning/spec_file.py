@@ -41,6 +41,7 @@ ALWAYS_WRITTEN = {
 ABOUT = {
     "model": "A byte-level GPT. Every member holds the full model.",
     "data": 'The source of Python\'s standard library. For your own text, set source = "text" and pass --data PATH.',
+    "data.pairs": "Sentence pairs for the result, which this home keeps. Anyone who can join the run can read them.",
     "optimizer": "The inner optimizer. Set learning_rate as for a single machine.",
     "train": "The length of the schedule in local steps, and the batch size.",
     "schedule": "When members merge.",

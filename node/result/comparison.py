@@ -8,14 +8,18 @@ from __future__ import annotations
 
 import math
 import statistics
+from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
 import msgspec
+from msgspec.structs import replace
 
+from gossamer.node.result.pair_comparison import PairComparison
 from gossamer.node.status import Verdict
 
 if TYPE_CHECKING:
     from gossamer.training.inner.document_losses import DocumentLosses
+    from gossamer.training.inner.scoring.scorer import Scores
 
 DOCUMENTS_MIN = 5
 """With fewer documents, the standard error is itself too uncertain for a verdict."""
@@ -43,6 +47,13 @@ class Comparison(msgspec.Struct, frozen=True, kw_only=True):
     """The share of the held-out text that was also trained on."""
     mixed: list[Comparison] = []
     """For each further source of a mixture, then for the general text if the run measures forgetting."""
+    bits: Comparison | None = None
+    """The same in bits per byte, whose ``targets`` are bytes. Where it is known, it decides the verdict."""
+    pairs: PairComparison | None = None
+
+    @property
+    def change(self) -> float | None:
+        return None if self.before is None or self.after is None else self.after - self.before
 
     @property
     def margin(self) -> float | None:
@@ -56,6 +67,8 @@ class Comparison(msgspec.Struct, frozen=True, kw_only=True):
     def verdict(self) -> Verdict:
         if self.has_diverged:
             return "worse"
+        if self.bits is not None:
+            return self.bits.verdict
         if self.before is None or self.after is None:
             return "unmeasured"
         if self.margin is None or abs(self.after - self.before) <= max(self.margin, CHANGE_MIN):
@@ -75,29 +88,47 @@ class Comparison(msgspec.Struct, frozen=True, kw_only=True):
 def compare(before: DocumentLosses | None, after: DocumentLosses, precision: str = "") -> Comparison:
     if not after.counts:
         return Comparison()
-    if before is not None and not math.isfinite(before.mean):
-        before = None
-    is_finite = math.isfinite(after.mean)
-    return Comparison(
-        before=None if before is None else before.mean,
-        after=after.mean if is_finite else None,
-        has_diverged=not is_finite,
-        standard_error=_standard_error(before, after) if before is not None and is_finite else None,
-        documents=len(after.counts),
-        targets=sum(after.counts),
+    overlap, old, new = after.overlap, before.scores if before else None, after.scores
+    bits = compare_bits(old, new, overlap.copies) if new and any(new.sizes) else None
+    return replace(
+        _compare_sums(before.sums if before else None, after.sums, after.counts, overlap.copies),
         precision=precision,
-        also_trained=after.overlap.trained,
+        also_trained=overlap.trained,
         mixed=[compare(before and before.mixed[at], each) for at, each in enumerate(after.mixed)],
+        bits=bits and replace(bits, also_trained=overlap.trained),
+        pairs=PairComparison.of(old.pairs if old else [], new.pairs) if new and new.pairs else None,
     )
 
 
-def _standard_error(before: DocumentLosses, after: DocumentLosses) -> float | None:
-    if len(after.counts) < DOCUMENTS_MIN:
+def compare_bits(before: Scores | None, after: Scores, copies: float = 1.0) -> Comparison:
+    return _compare_sums(before.bits if before else None, after.bits, after.sizes, copies)
+
+
+def _compare_sums(
+    before: Sequence[float] | None, after: Sequence[float], counts: Sequence[int], copies: float
+) -> Comparison:
+    """``copies`` is how often the same text occurs among the documents, which are then not independent evidence."""
+    if not (targets := sum(counts)):
+        return Comparison()
+    if before is not None and not math.isfinite(sum(before)):
+        before = None
+    is_finite = math.isfinite(sum(after))
+    return Comparison(
+        before=None if before is None else sum(before) / targets,
+        after=sum(after) / targets if is_finite else None,
+        has_diverged=not is_finite,
+        standard_error=_standard_error(before, after, counts, copies) if before and is_finite else None,
+        documents=len(counts),
+        targets=targets,
+    )
+
+
+def _standard_error(
+    before: Sequence[float], after: Sequence[float], counts: Sequence[int], copies: float
+) -> float | None:
+    if sum(map(bool, counts)) < DOCUMENTS_MIN:
         return None
-    changes = [new - old for old, new in zip(before.sums, after.sums, strict=True)]
-    total, targets = sum(changes), sum(after.counts)
-    left_out = [
-        (total - change) / (targets - count) for change, count in zip(changes, after.counts, strict=True)
-    ]
-    # Documents with the same text are not independent evidence.
-    return math.sqrt((len(changes) - 1) * statistics.pvariance(left_out) * after.overlap.copies)
+    changes = [new - old for old, new in zip(before, after, strict=True)]
+    total, targets = sum(changes), sum(counts)
+    left_out = [(total - change) / (targets - count) for change, count in zip(changes, counts, strict=True)]
+    return math.sqrt((len(changes) - 1) * statistics.pvariance(left_out) * copies)

@@ -2,17 +2,19 @@
 
 from __future__ import annotations
 
-from gossamer.common.formatting import pluralize, rough_duration
+from gossamer.common.formatting import format_bytes, pluralize, rough_duration
 from gossamer.node.data_text import forgetting_remedy, share_text
 from gossamer.node.history.run_history import MEMBERS_LISTED_MAX, RunHistory
 from gossamer.node.result.comparison import Comparison
-from gossamer.node.status import MemberPart, RunResult, SourceResult
+from gossamer.node.status import Finding, MemberPart, PairsResult, RunResult, SourceResult
 from gossamer.training.privacy.spent import epsilon_text
+from gossamer.training.spec.models import HuggingFaceSpec, MlpSpec
 from gossamer.training.spec.run_spec import RunSpec
 
 MEMBERS_NAMED_MAX = 8
 NEW_TEXT = "the new text"
 GENERAL_TEXT = "general text"
+PAIRS = "the sentence pairs"
 MAYBE_TRAINED = "the held-out data may have been trained under the rules of an earlier version"
 VERDICTS = {"improved": "the model improved", "worse": "the model got worse", "unclear": "no clear change"}
 
@@ -33,20 +35,32 @@ def run_result(
             count * history.timed_s / history.timed_tokens for count in (own_tokens, tokens)
         )
     about = "at least" if any(member.tokens is None for member in members) else "about"
-    sources = _sources(spec, losses)
+    sources, pairs, bits = _sources(spec, losses), _pairs(spec, losses), losses.bits or Comparison()
+    findings = [
+        ("score", _bits_text(bits)),
+        ("pairs", _pairs_text(spec, losses, own)),
+        ("loss", _loss_text(losses, unit)),
+        *(("source", each.text) for each in sources),
+        ("scope", _scope_text(spec, losses)),
+    ]
+    verdict_text = _verdict_text(losses, _held_out_name(spec, own), own) + _elsewhere(sources, pairs)
     return RunResult(
         sources=sources,
         loss_before=losses.before,
         loss_after=losses.after,
         standard_error=losses.standard_error,
+        bits_per_byte_before=bits.before,
+        bits_per_byte_after=bits.after,
+        pairs=pairs,
         verdict=losses.verdict,
+        findings=[Finding(label, text) for label, text in findings if text],
         also_trained=losses.also_trained,
         members=members[:MEMBERS_LISTED_MAX],
         member_count=len(members),
         tokens=tokens,
         trained_s=trained_s,
         alone_s=alone_s,
-        verdict_text="" if spec.is_custom else _verdict_text(losses, own) + _scope(sources) + _doubt(spec),
+        verdict_text="" if spec.is_custom else verdict_text + _doubt(spec),
         loss_text=_loss_text(losses, unit),
         choice_text=choice,
         members_text=_members_text(members, history, unit, own),
@@ -83,9 +97,10 @@ def _sources(spec: RunSpec, losses: Comparison) -> list[SourceResult]:
             share=share,
             loss_before=each.before,
             loss_after=each.after,
+            bits_per_byte_before=each.bits.before if each.bits else None,
+            bits_per_byte_after=each.bits.after if each.bits else None,
             verdict=each.verdict,
-            text=f"{label} ({detail}): {_loss_text(each, 'token') or 'no held-out loss'};"
-            f" {VERDICTS.get(each.verdict, 'no verdict')}",
+            text=f"{label} ({detail}): {_source_figures(each)}; {VERDICTS.get(each.verdict, 'no verdict')}",
         )
         for (label, share, detail), each in zip(sources, [losses, *losses.mixed], strict=True)
     ]
@@ -100,12 +115,66 @@ def _forgetting_text(spec: RunSpec, losses: Comparison) -> str:
     return f"some forgetting is expected; to reduce it, start a run {forgetting_remedy(spec)}"
 
 
-def _scope(sources: list[SourceResult]) -> str:
-    """Say which source the verdict is about, and what was forgotten."""
-    if not sources:
+def _source_figures(losses: Comparison) -> str:
+    if losses.bits is None:
+        return _loss_text(losses, "token") or "no held-out loss"
+    overlap = f"; {_also_trained(losses)}" if losses.also_trained else ""
+    return f"{_bits_text(losses.bits) or 'no finite loss'}{overlap}"
+
+
+def _pairs(spec: RunSpec, losses: Comparison) -> PairsResult | None:
+    if (pairs := losses.pairs) is None:
+        return None
+    verdict = pairs.verdict
+    if verdict == "improved" and spec.pairs and pairs.may_be_memorized(spec.pairs.seen):
+        verdict = "unclear"
+    return PairsResult(
+        count=pairs.count,
+        accuracy_before=pairs.before,
+        accuracy_after=pairs.after,
+        margin=pairs.margin,
+        verdict=verdict,
+    )
+
+
+def _pairs_text(spec: RunSpec, losses: Comparison, own: str) -> str:
+    if (pairs := losses.pairs) is None:
+        return f"not measured, because {own} lacked {PAIRS}" if spec.pairs and losses.bits else ""
+    low, high = pairs.interval
+    text = f"{pairs.after:.1%} right after ({100 * low:.1f} to {100 * high:.1f})"
+    if pairs.change is not None and pairs.margin is not None:
+        change = f"a change of {100 * pairs.change:+.1f} +/- {100 * pairs.margin:.1f} points"
+        text = f"{pairs.before:.1%} right before, {text.replace(' right', '')}, {change}"
+    seen = spec.pairs.seen if spec.pairs else 0
+    memorized = f"; the right sentence of at least {seen:,} was trained, and may just be memorized" * bool(
+        seen
+    )
+    return f"{text}, on {pluralize(pairs.count, 'sentence pair')} that the founder chose{memorized}"
+
+
+def _held_out_name(spec: RunSpec, own: str) -> str:
+    """Say on which data the verdict holds."""
+    kind, shared = "examples" if isinstance(spec.model, MlpSpec) else "text", spec.shared_data
+    if shared and (name := shared.name or shared.label):
+        return f"held-out {kind} from {name}"
+    return f"held-out {kind} from {'the run' if shared else own}'s data"
+
+
+def _elsewhere(sources: list[SourceResult], pairs: PairsResult | None) -> str:
+    """Say what was forgotten, and what the pairs show."""
+    on_pairs = pairs.verdict if pairs else "unmeasured"
+    worse = [each.label for each in sources[1:] if each.verdict == "worse"] + [PAIRS] * (on_pairs == "worse")
+    clauses = [
+        {"improved": f"it improved on {PAIRS}", "unclear": f"{PAIRS} show no clear gain"}.get(on_pairs),
+        worse and f"it got worse on {', '.join(worse)}",
+    ]
+    return "".join(f"; {clause}" for clause in clauses if clause)
+
+
+def _scope_text(spec: RunSpec, losses: Comparison) -> str:
+    if losses.verdict != "improved" or not isinstance(spec.model, HuggingFaceSpec):
         return ""
-    worse = ", ".join(each.label for each in sources[1:] if each.verdict == "worse")
-    return f", on {sources[0].label}" + (f"; it got worse on {worse}" if worse else "")
+    return "other kinds of text may have got worse; to score one: gossamer eval --data PATH"
 
 
 def _doubt(spec: RunSpec) -> str:
@@ -113,31 +182,40 @@ def _doubt(spec: RunSpec) -> str:
     return f"; {MAYBE_TRAINED}" if has_closed_run else ""
 
 
-def _verdict_text(losses: Comparison, own: str) -> str:
+def _verdict_text(losses: Comparison, held_out: str, own: str) -> str:
+    figure, losses = ("bits per byte", losses.bits) if losses.bits else ("the loss", losses)
     if losses.has_diverged:
         return "training diverged: the held-out loss is not a finite number"
-    if losses.before is None or losses.after is None:
+    if (difference := losses.change) is None:
         return f"no verdict: {own} has not measured the {'trained' if losses.after is None else 'base'} model"
-    difference = losses.after - losses.before
-    change = f"the held-out loss {'fell' if difference <= 0 else 'rose'} by {abs(difference):.4f}"
+    change = f"{figure} {'fell' if difference <= 0 else 'rose'} by {abs(difference):.4f}"
     if losses.margin is None and losses.documents:
         amount = pluralize(losses.documents, "held-out example")
         return f"no verdict: {change}, but {amount} cannot show whether that is noise"
     if losses.margin is None:
-        return f"no verdict: {change}, but its noise has not been measured"
+        return f"no verdict: {change} on {held_out}, but its noise has not been measured"
     if losses.may_be_memorized:
         return f"no verdict: {change}, but {_also_trained(losses)}, and may just be memorized"
-    return f"{VERDICTS[losses.verdict]}: {change} +/- {losses.margin:.4f} (95% confidence)"
+    return f"{VERDICTS[losses.verdict]} on {held_out}: {change} +/- {losses.margin:.4f} (95% confidence)"
+
+
+def _before_and_after(losses: Comparison) -> str:
+    pair = {"before": losses.before, "after": losses.after}
+    return ", ".join(f"{loss:.4f} {when}" for when, loss in pair.items() if loss is not None)
+
+
+def _bits_text(bits: Comparison) -> str:
+    figures = _before_and_after(bits).replace(" ", " bits per byte ", 1)
+    return figures and f"{figures}, on {format_bytes(bits.targets)} of held-out text"
 
 
 def _loss_text(losses: Comparison, unit: str) -> str:
-    pair = {"before": losses.before, "after": losses.after}
-    if not (known := [f"{loss:.4f} {when}" for when, loss in pair.items() if loss is not None]):
+    if not (figures := _before_and_after(losses)):
         return ""
     data = pluralize(losses.targets, f"held-out {unit}") if losses.targets else "all held-out data"
     rounded = "" if losses.precision in ("", "fp32") else f", with the base model in {losses.precision}"
     overlap = f"; {_also_trained(losses)}" if losses.also_trained else ""
-    return f"{', '.join(known)}, on {data}{rounded}{overlap}"
+    return f"{figures}, on {data}{rounded}{overlap}"
 
 
 def _also_trained(losses: Comparison) -> str:

@@ -21,6 +21,7 @@ from gossamer.node.home.config import NodeConfig
 from gossamer.node.home.folder import Home
 from gossamer.node.migrate.code_pages import with_stored_encodings
 from gossamer.node.migrate.held_out import with_stored_held_out
+from gossamer.node.runs.pair_files import intact_pairs_file
 from gossamer.node.runs.trained_precision import remember_precision
 from gossamer.node.runs.unfinished import (
     continue_reading,
@@ -263,7 +264,8 @@ def data_location(data_folder: Path, config: NodeConfig, spec: RunSpec) -> DataL
     home, location = Home.at(data_folder), _configured_location(data_folder, config, spec)
     reading, run_folder = partial(last_reading, home, run_id(spec)), home.run_folder(run_id(spec))
     location = with_stored_encodings(location, spec, run_folder, config.part, reading)
-    return with_stored_held_out(location, spec, run_folder)
+    location = with_stored_held_out(location, spec, run_folder)
+    return dataclasses.replace(location, pairs=intact_pairs_file(home, spec))
 
 
 def _configured_location(data_folder: Path, config: NodeConfig, spec: RunSpec) -> DataLocation:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from contextlib import suppress
+from functools import partial
 from typing import Any
 
 from gossamer.common.out_of_memory import explain_out_of_memory
@@ -37,23 +38,24 @@ async def evaluate_stored(
     peer, stored = Identity.load(home.identity_file).peer, await StoredRun.open(home, run)
     scorer = await _load(home, run, config, peer)
     facts, layout = facts_of(scorer.task), ParameterLayout.of(scorer.task.model, run.spec.exchange.fragments)
+    measure = partial(scorer.losses, bytes_max=bytes_max) if bytes_max else scorer.with_scores
     if which == "base":
-        losses = scorer.losses(await stored_initial_weights(home, run, scorer.task, layout, peer), bytes_max)
-        return evaluation_reply(losses.mean, facts, bytes_max)
+        losses = measure(await stored_initial_weights(home, run, scorer.task, layout, peer))
+        return evaluation_reply(losses, facts, bytes_max)
     values, provenance = await stored_weights(stored, layout, which)
     losses, weights = (
-        scorer.losses(layout.views(values), bytes_max),
+        measure(layout.views(values)),
         (provenance.state or model_hash(run.spec, values)).hex(),
     )
     measurements, is_whole = stored.measurements, which != "live" and bytes_max is None
     if is_whole and not (measurements.has_pair(weights) or run.spec.is_closed):
         before = None
         if "start" in config.measure:
-            before = scorer.losses(await stored_initial_weights(home, run, scorer.task, layout, peer))
+            before = measure(await stored_initial_weights(home, run, scorer.task, layout, peer))
         comparison = compare(before, losses, facts.base_precision)
         with suppress(OSError):  # A full disk should not withhold the loss.
             await MEASUREMENTS_FILE.write(stored.disk, measurements.with_comparison(weights, comparison))
-    return evaluation_reply(losses.mean, facts, bytes_max)
+    return evaluation_reply(losses, facts, bytes_max)
 
 
 async def _load(home: Home, run: PastRun, config: NodeConfig, peer: str) -> HeldOutScorer:

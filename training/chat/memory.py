@@ -1,4 +1,4 @@
-"""Chooses how a model that is loaded only for chatting is held in memory."""
+"""Chooses how a model that is loaded only for chatting or scoring is held in memory."""
 
 from __future__ import annotations
 
@@ -95,7 +95,7 @@ def _streaming(
     streamed = (info.layers - resident) * layer
     in_ram = _fits_in_ram(streamed, machine)
     log.warning(
-        "the model does not fit in memory, so answers will be slow: each token reads some of its layers from"
+        "the model does not fit in memory, so it will be slow: each pass reads some of its layers from"
         f" {'RAM' if in_ram else 'disk'}",
         size=f"{streamed / 1e9:.3g} GB",
     )

@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from gossamer.common.errors import GossamerError
 from gossamer.training.chat.sampling import Sampling
 from gossamer.training.data.documents import ChatMessage, RefusedDocument
-from gossamer.training.models.description import trained_context
+from gossamer.training.models.description import positions_of, trained_context
 from gossamer.training.models.pretrained import Pretrained
 from gossamer.training.models.templates.prompt_style import PLAIN, PromptStyle
 from gossamer.training.tokens.tokenization import ModelEncoder
@@ -67,10 +67,7 @@ class ChatFormat:
         end_of_text = self.tokenizer.token_to_id(self.template.special_tokens.get("eos_token", ""))
         self.text_ends = frozenset({*self._ends, end_of_text} - {None})
         """The tokens that end a plain text."""
-        config = json.loads(pretrained.config)
-        config = config.get("text_config") or config
-        limits = (config.get(key) for key in ("max_position_embeddings", "n_positions", "max_seq_len"))
-        self._positions = next((limit for limit in limits if isinstance(limit, int) and limit > 0), None)
+        self._positions = positions_of(pretrained)
         added = self.tokenizer.get_added_tokens_decoder().values()
         self._special = [token.content for token in added if token.special]
 

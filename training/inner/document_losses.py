@@ -2,20 +2,25 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+import math
+from collections.abc import Callable, Mapping
 from functools import partial
 
 import msgspec
 import torch
 from blake3 import blake3
+from msgspec.structs import replace
 from torch import Tensor
 
 from gossamer.common.out_of_memory import explain_out_of_memory
 from gossamer.training.data.batches.windows import IGNORE_INDEX, Batch
+from gossamer.training.data.evaluation.sample import Sample
 from gossamer.training.data.splits.overlap import NO_OVERLAP, Overlap
 from gossamer.training.inner.batch_runner import BatchRunner
 from gossamer.training.inner.evaluation import require_held_out, target_losses
 from gossamer.training.inner.language_task import HeldOutSource, LanguageTask
+from gossamer.training.inner.scoring.passages import BytePassages
+from gossamer.training.inner.scoring.scorer import Scores, TextScorer
 from gossamer.training.inner.tasks import Task
 from gossamer.training.models.forward.packed_inputs import PackedInputs
 from gossamer.training.outer.averaging import weights_hash
@@ -35,10 +40,17 @@ class DocumentLosses(msgspec.Struct, frozen=True):
     overlap: Overlap = NO_OVERLAP
     mixed: list[DocumentLosses] = []
     """Those of each source in ``LanguageTask.mixed_held_out``. One that holds nothing out has no entries."""
+    scores: Scores | None = None
+    """Set for a language model by ``HeldOutScorer.with_scores``."""
 
     @property
     def mean(self) -> float:
         return sum(self.sums) / sum(self.counts)
+
+    @property
+    def bits_per_byte(self) -> float | None:
+        scores = self.scores
+        return sum(scores.bits) / sum(scores.sizes) if scores and any(scores.sizes) else None
 
 
 class HeldOutScorer:
@@ -47,20 +59,57 @@ class HeldOutScorer:
     def __init__(self, task: Task, runner: BatchRunner | None = None) -> None:
         self.task = task
         self._runner = runner
-        self._known: dict[tuple[bytes, int | None], DocumentLosses] = {}
+        self._known: dict[tuple[bytes, object], DocumentLosses] = {}
 
     def losses(self, weights: Mapping[str, Tensor], bytes_max: int | None = None) -> DocumentLosses:
         """Evaluate all trained ``weights`` on the held-out data, or about ``bytes_max`` of it. Raises GossamerError."""
+        measure, runner = partial(self._measure, weights, bytes_max), self._runner
+        return self._remembered(
+            weights,
+            bytes_max,
+            partial(runner.within_memory, measure, is_evaluation=True) if runner else measure,
+        )
+
+    def with_scores(self, weights: Mapping[str, Tensor]) -> DocumentLosses:
+        """Like ``losses`` on all held-out data, with its bits per byte and the accuracy on the run's pairs."""
+        return self._remembered(weights, Scores, partial(self._add_scores, weights))
+
+    def score(self, weights: Mapping[str, Tensor], sample: Sample, context: int) -> Scores:
+        """Score other data than the run's. Raises GossamerError."""
+        return self._text_scorer(context).score_sample(weights, sample)
+
+    def _text_scorer(self, context: int) -> TextScorer:
+        task = self.task
+        encoder = task.passage_encoder if isinstance(task, LanguageTask) else BytePassages()
+        return TextScorer(task.model, encoder, task.device, context, self._runner)
+
+    def _remembered(
+        self, weights: Mapping[str, Tensor], kind: object, measure: Callable[[], DocumentLosses]
+    ) -> DocumentLosses:
         require_held_out(self.task)
         hashes = (weights_hash(weights[name].detach().flatten().cpu()) for name in sorted(weights))
-        key = blake3(b"".join(hashes)).digest(), bytes_max
+        key = blake3(b"".join(hashes)).digest(), kind
         if key not in self._known:
-            measure, runner = partial(self._measure, weights, bytes_max), self._runner
             remedy = "set measure = [] in config.toml; then resume from the last checkpoint: gossamer run"
             with explain_out_of_memory("measuring the held-out loss", remedy=remedy):
-                losses = runner.within_memory(measure, is_evaluation=True) if runner else measure()
+                losses = measure()
             self._known = dict([*self._known.items(), (key, losses)][-REMEMBERED_MAX:])
         return self._known[key]
+
+    def _add_scores(self, weights: Mapping[str, Tensor]) -> DocumentLosses:
+        task, losses = self.task, self.losses(weights)
+        if task.unit == "byte":
+            bits = [each / math.log(2) for each in losses.sums]
+            return replace(losses, scores=Scores(bits=bits, sizes=losses.counts, tokens=0, context=0))
+        if not isinstance(task, LanguageTask):
+            return losses
+        scorer = self._text_scorer(task.spec.context)
+        first, *others = (
+            scorer.score(weights, passages, () if number else task.pairs).grouped(ENTRIES_MAX)
+            for number, passages in enumerate(task.held_out_passages())
+        )
+        mixed = [replace(each, scores=scores) for each, scores in zip(losses.mixed, others, strict=True)]
+        return replace(losses, scores=first, mixed=mixed)
 
     @torch.inference_mode()
     def _measure(self, weights: Mapping[str, Tensor], bytes_max: int | None) -> DocumentLosses:
@@ -68,7 +117,7 @@ class HeldOutScorer:
         task = self.task
         mixed = task.mixed_held_out() if isinstance(task, LanguageTask) and bytes_max is None else ()
         first = self._score(on_device, HeldOutSource(task.held_out(bytes_max), task.overlap))
-        return msgspec.structs.replace(first, mixed=[self._score(on_device, each) for each in mixed])
+        return replace(first, mixed=[self._score(on_device, each) for each in mixed])
 
     def _score(self, on_device: dict[str, Tensor], source: HeldOutSource) -> DocumentLosses:
         batches, overlap, sequence_counts = source
@@ -94,5 +143,5 @@ def _by_document(task: Task, weights: dict[str, Tensor], batch: Batch) -> Tensor
     else:
         numbers = torch.arange(len(targets)).repeat_interleave(targets[0].numel())
     numbers = numbers[targets.cpu().flatten() != IGNORE_INDEX]
-    sums, counts = numbers.bincount(target_losses(task, weights, batch).double()), numbers.bincount()
+    sums, counts = numbers.bincount(target_losses(task.model, weights, batch).double()), numbers.bincount()
     return torch.stack([sums.double(), counts.double()], dim=1)[counts > 0]

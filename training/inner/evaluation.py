@@ -8,7 +8,7 @@ from typing import Any, TypeAlias
 
 import torch
 from blake3 import blake3
-from torch import Tensor
+from torch import Tensor, nn
 from torch.nn import functional as F
 
 from gossamer.training.data.batches.windows import IGNORE_INDEX, Batch
@@ -94,7 +94,7 @@ def held_out_sample(
     @torch.inference_mode()
     def evaluate(batch: Batch, values: Tensor | None) -> Tensor:
         weights = named(values)
-        return torch.cat(run(weights, [batch], partial(target_losses, task, weights)))
+        return torch.cat(run(weights, [batch], partial(target_losses, task.model, weights)))
 
     return HeldOutSample(
         digest=blake3(task.held_out_digest + targets.numpy().tobytes()).digest(),
@@ -118,9 +118,9 @@ def _pieces(task: Task, rows: int) -> Iterator[Batch]:
         yield from (piece for piece in micro_batches(batch, rows) if (piece[1] != IGNORE_INDEX).any())
 
 
-def target_losses(task: Task, weights: dict[str, Tensor], batch: Batch) -> Tensor:
+def target_losses(model: nn.Module, weights: dict[str, Tensor], batch: Batch) -> Tensor:
     losses = [
         F.cross_entropy(logits, targets, ignore_index=IGNORE_INDEX, reduction="none")
-        for logits, targets in logit_chunks(task.model, weights, batch)
+        for logits, targets in logit_chunks(model, weights, batch)
     ]
     return torch.cat(losses)[batch[1].flatten() != IGNORE_INDEX].cpu()

@@ -20,9 +20,12 @@ def trained_shapes(task: Task | TunedModel) -> dict[str, torch.Size]:
 
 
 def untrained_weights(
-    spec: RunSpec, task: Task | TunedModel, shapes: dict[str, torch.Size], peer: str
+    spec: RunSpec, task: Task | TunedModel | None, shapes: dict[str, torch.Size], peer: str
 ) -> dict[str, Tensor]:
-    """Return the initial values on the CPU, ignoring ``spec.start``. Raises PretrainedError."""
+    """Return the initial values on the CPU, ignoring ``spec.start``. A built-in model needs no ``task``.
+
+    Raises PretrainedError.
+    """
     if isinstance(spec.model, GptSpec | MlpSpec):
         built = builtin_model(spec.model, init_generator(spec, peer))
         return {name: parameter.detach() for name, parameter in built.named_parameters()}

@@ -14,10 +14,13 @@ from torch import Tensor
 from torch.func import functional_call
 
 from gossamer.training.data.batches.windows import IGNORE_INDEX, Batch, on_device, sample_symbol
+from gossamer.training.data.evaluation.pairs import stored_pairs
+from gossamer.training.data.general_text import general_passages
 from gossamer.training.data.loading.location import DataLocation
 from gossamer.training.data.sharing import Integers, Sequences
 from gossamer.training.data.splits.overlap import NO_OVERLAP, Overlap
 from gossamer.training.devices.allocator import shape_multiple
+from gossamer.training.inner.scoring.passages import Passage, TokenPassages
 from gossamer.training.models.forward.packed_inputs import PackedInputs
 from gossamer.training.models.pretrained import Pretrained
 from gossamer.training.models.streaming.loading import RESIDENT_FP32, FrozenBase
@@ -102,6 +105,10 @@ class LanguageTask(TunedModel):
         self._mixed_held_out = tokens.mixed_held_out
         self._general = general
         self._held_out = tokens.held_out.held_out
+        self._held_out_documents = tokens.held_out.held_out_documents
+        self.passage_encoder = TokenPassages(encoder)
+        self.pairs = stored_pairs(location.pairs)
+        """The run's sentence pairs. Empty if it has none, or if this member could not obtain them."""
         self._tokenizer = encoder.tokenizer
         self._seed = spec.seed
         self.device = device
@@ -135,6 +142,14 @@ class LanguageTask(TunedModel):
         if general := self._general:
             batches = general.batches(self._evaluated_rows)
             yield HeldOutSource(map(self._tensors, batches), sequence_counts=general.sequence_counts)
+
+    def held_out_passages(self) -> Iterator[list[Passage]]:
+        """Yield the held-out data for scoring, and then that of each source in ``mixed_held_out``."""
+        yield self.passage_encoder.held_out(self._held_out_documents())
+        for data in self._mixed_held_out:
+            yield self.passage_encoder.held_out(data.held_out_documents())
+        if self._general:
+            yield self.passage_encoder.texts(general_passages())
 
     @property
     def _evaluated_rows(self) -> int:
@@ -184,13 +199,17 @@ class LanguageTask(TunedModel):
         return text.encode()
 
     def _tensors(self, packed: PackedSequences) -> Batch:
-        mask = _rounded_up(packed.targets != IGNORE_INDEX, shape_multiple(self.device))
-        targets, indices = packed.targets, None
-        if mask.mean() < SPARSE_LOGITS_BELOW:
-            targets = targets[mask]
-            indices = on_device(mask.ravel().nonzero()[0], self.device)
-        tokens, positions = (on_device(part, self.device).long() for part in packed[:2])
-        return PackedInputs(tokens, positions, indices), on_device(targets, self.device)
+        return packed_batch(packed, self.device)
+
+
+def packed_batch(packed: PackedSequences, device: torch.device) -> Batch:
+    mask = _rounded_up(packed.targets != IGNORE_INDEX, shape_multiple(device))
+    targets, indices = packed.targets, None
+    if mask.mean() < SPARSE_LOGITS_BELOW:
+        targets = targets[mask]
+        indices = on_device(mask.ravel().nonzero()[0], device)
+    tokens, positions = (on_device(part, device).long() for part in packed[:2])
+    return PackedInputs(tokens, positions, indices), on_device(targets, device)
 
 
 def _sampled_documents(sequences: Any) -> Iterator[list[int]]:

@@ -70,6 +70,14 @@ def trained_context(model: Pretrained) -> int | None:
     return context if isinstance(context, int) and context > 0 else None
 
 
+def positions_of(model: Pretrained) -> int | None:
+    """Return the longest context that ``model`` supports, or None if its config sets no limit."""
+    config = json.loads(model.config)
+    config = config.get("text_config") or config
+    limits = (config.get(key) for key in ("max_position_embeddings", "n_positions", "max_seq_len"))
+    return next((limit for limit in limits if isinstance(limit, int) and limit > 0), None)
+
+
 def differ_only_in_description(one: Pretrained, other: Pretrained) -> bool:
     """Return whether both have the same shape and tokenizer, and at least one comes from a run from scratch."""
     if not (trained_context(one) or trained_context(other)):

@@ -93,6 +93,9 @@ class ModelCard:
     loss_before: float | None = None
     """Held-out loss per token, or None if it was not measured."""
     loss_after: float | None = None
+    bits_before: float | None = None
+    """Bits per byte on the same data."""
+    bits_after: float | None = None
     sentences: Sequence[str] = ()
     """The result in plain text, without capitals or periods."""
     has_start: bool = False
@@ -172,11 +175,11 @@ def write_card(
             *notes,
             *_privacy_section(card),
             *_earlier_section(card.record.earlier, card.unit),
-            *_result_section(card),
             *_loss_section(card.record, has_result=card.loss_after is not None),
             *_members_section(card),
         )
     )
+    result = "".join(f"{part}\n\n" for part in _result_section(card))
     return f"""---
 {front}
 ---
@@ -185,7 +188,7 @@ def write_card(
 
 {"A LoRA adapter" if adapter else "A language model"}, trained {how}by a swarm of Gossamer nodes.
 
-| | |
+{result}| | |
 |---|---|
 {rows}
 
@@ -280,6 +283,9 @@ def _facts(card: ModelCard, model: HuggingFaceSpec, base: BaseModel) -> Iterator
     if (epochs := card.record.epochs) is not None:
         yield "Amount of that data read", epochs_text(epochs)
     yield from _training_facts(card)
+    for name, bits in (("before", card.bits_before), ("after", card.bits_after)):
+        if bits is not None:
+            yield f"Held-out bits per byte {name}", f"{bits:.4f}"
     for name, loss in (("before", card.loss_before), ("after", card.loss_after)):
         if loss is not None:
             yield f"Held-out loss {name}", f"{loss:.4f} per token"
@@ -369,6 +375,7 @@ def _result_section(card: ModelCard) -> Iterator[str]:
     if card.sentences:
         yield "## Result"
         yield "\n".join(f"* {_escaped(text[0].upper() + text[1:])}." for text in card.sentences)
+        yield "## Model"
 
 
 def _loss_section(record: TrainingRecord, *, has_result: bool) -> Iterator[str]:

@@ -51,6 +51,7 @@ from gossamer.training.spec.sections import (
     PairsSpec,
     PlainOuterSpec,
     ScheduleSpec,
+    SentencePairsSpec,
     StdlibDataSpec,
     StewardId,
     TextDataSpec,
@@ -303,6 +304,10 @@ class RunSpec(Section, frozen=True, dict=True):
         return (self.data.mixed or ()) if isinstance(self.data, TextDataSpec | JsonlDataSpec) else ()
 
     @property
+    def pairs(self) -> SentencePairsSpec | None:
+        return None if isinstance(self.data, NpzDataSpec) else self.data.pairs or None
+
+    @property
     def measures_forgetting(self) -> bool:
         return not isinstance(self.data, NpzDataSpec) and self.data.measure_forgetting is True
 
@@ -344,6 +349,12 @@ class RunSpec(Section, frozen=True, dict=True):
         if self.shared_data and not (has_shares or self.one_byte):
             raise ValueError(
                 "data.shared needs the adaptive schedule and train.sampling, which divide the data"
+            )
+        if self.pairs and (
+            self.privacy or self.probes_weights or not isinstance(self.model, HuggingFaceSpec)
+        ):
+            raise ValueError(
+                "data.pairs needs a Hugging Face model, no [privacy] section, and adapters in one-byte mode: remove it"
             )
         is_pretrained = isinstance(self.model, HuggingFaceSpec) and not self.is_from_scratch
         if self.measures_forgetting and (self.one_byte or not is_pretrained):

@@ -24,6 +24,7 @@ PHASE_MERGES_MAX = 10_000
 
 TRAFFIC_BYTES_MIN, TRAFFIC_BYTES_MAX = 10**6, 10**15
 HELD_OUT_BYTES_MAX, HELD_OUT_SHARE_MAX = 16 << 20, 0.5
+RUN_PAIRS_MAX, RUN_PAIRS_BYTES_MAX = 10_000, 4 << 20
 
 MixingRuleName = Literal["mean", "variance_corrected"]
 Wire = Literal["fp32", "bf16", "int8"]
@@ -38,6 +39,22 @@ StewardId = Annotated[str, Meta(pattern=rf"^{PEER_ID_PATTERN}\Z")]
 STEWARDS_MAX = 16
 
 
+class SentencePairsSpec(Section, frozen=True, kw_only=True):
+    """Pairs of a right and a wrong sentence, on which the result reports the accuracy before and after the run. They
+    are never trained. Members download them from each other, so anyone who can join the run can read them.
+    `--pairs` writes this section. Do not change it.
+    """
+
+    hash: Annotated[str, Meta(pattern=r"^[0-9a-f]{64}\Z")]
+    """Hash of the pairs."""
+    size_bytes: Annotated[int, Meta(ge=1, le=RUN_PAIRS_BYTES_MAX)]
+    """Their size, in bytes."""
+    count: Annotated[int, Meta(ge=1, le=RUN_PAIRS_MAX)]
+    """Their number."""
+    seen: Annotated[int, Meta(ge=0, le=RUN_PAIRS_MAX)] = 0
+    """The number of pairs whose right sentence was found in the founder's training data."""
+
+
 class _TextSpec(Section, frozen=True, kw_only=True, tag_field="source"):
     held_out_bytes: Annotated[int, Meta(ge=4096, le=HELD_OUT_BYTES_MAX)] = 256 << 10
     """The most held-out text that one evaluation reads, in bytes."""
@@ -45,6 +62,8 @@ class _TextSpec(Section, frozen=True, kw_only=True, tag_field="source"):
     """The verdict also shows the loss on a small built-in sample of general English text, which is never trained
     on. It needs a pretrained model.
     """
+    pairs: SentencePairsSpec | UnsetType = UNSET
+    """Sentence pairs for the result. They need a Hugging Face model."""
 
 
 class StdlibDataSpec(_TextSpec, frozen=True, kw_only=True, tag="stdlib"):

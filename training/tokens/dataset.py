@@ -19,7 +19,7 @@ from numpy.typing import NDArray
 
 from gossamer.training.data.batches.corpus import random_integers, standard_library_files
 from gossamer.training.data.batches.windows import IGNORE_INDEX
-from gossamer.training.data.documents import DataError, Encoder
+from gossamer.training.data.documents import DataError, Encoder, TokenizedDocument
 from gossamer.training.data.files.fingerprints import fingerprints
 from gossamer.training.data.files.text_files import DataFile
 from gossamer.training.data.loading.location import DataLocation
@@ -264,6 +264,12 @@ class TokenData:
         if not len(starts):
             return iter(())
         return self._batches(starts, lengths, context=context, batch=rows, seed=b"held out").once()
+
+    def held_out_documents(self) -> Iterator[TokenizedDocument]:
+        files, documents = self._files, slice(self._files.stats.train, None)
+        for start, length in zip(files.starts[documents], files.lengths[documents], strict=True):
+            span = slice(start, start + length)
+            yield TokenizedDocument(np.array(files.tokens[span], np.int32), np.array(files.loss_mask[span]))
 
     def template_remarks(self, template: ChatTemplate) -> Iterator[str]:
         """Yield what users may not expect about the way in which their examples are formatted."""

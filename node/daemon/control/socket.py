@@ -126,10 +126,18 @@ class PreviewMerge(Params, frozen=True):
 
 
 class Evaluate(Params, frozen=True):
-    """``evaluate`` -> {loss, unit, held_out_bytes, held_out_digest}: held-out loss in nats per unit."""
+    """``evaluate`` -> {loss, bits_per_byte, unit, held_out_bytes, held_out_digest}: held-out loss in nats per unit."""
 
     which: Literal["anchor", "live", "best", "base"] = "live"
     bytes_max: Annotated[int, Meta(ge=1)] | None = None
+
+
+class Score(Params, frozen=True):
+    """``score`` -> list[ScoreRow]: score the base model and the weights on the sample that ``eval`` has written."""
+
+    path: str
+    which: Literal["anchor", "live", "best", "base"] | None = None
+    context: Annotated[int, Meta(ge=8)] | None = None
 
 
 class Sample(Params, frozen=True, omit_defaults=True):
@@ -222,6 +230,7 @@ METHODS: Mapping[str, type[Params]] = {
     "foretell_merge": PreviewMerge,
     "export": Export,
     "evaluate": Evaluate,
+    "score": Score,
     "sample": Sample,
     "chat": Chat,
     "invite": MakeInvite,

@@ -53,8 +53,12 @@ def test_noise_gets_a_verdict_about_once_in_twenty_runs(documents):
 @pytest.mark.parametrize(
     ("changes", "verdict", "text"),
     [
-        ([-0.1, -0.12] * 5, "improved", "the model improved: the held-out loss fell by 0.1100 +/- 0.0075"),
-        ([0.1, 0.12] * 5, "worse", "got worse: the held-out loss rose by 0.1100"),
+        ([-0.1, -0.12] * 5, "improved", "this machine's data: the loss fell by 0.1100 +/- 0.0075"),
+        (
+            [0.1, 0.12] * 5,
+            "worse",
+            "got worse on held-out text from this machine's data: the loss rose by 0.1100",
+        ),
         ([-2.0] + [0.01] * 9, "unclear", "no clear change"),
         ([-1e-7] * 10, "unclear", "no clear change"),
         ([-1.0] * 4, "unclear", "4 held-out examples cannot show"),
@@ -156,5 +160,6 @@ def test_a_mixture_names_what_was_forgotten():
     )
     losses = replace(changed_by([-1.0] * 9), mixed=[changed_by([1.0] * 9), Comparison()])
     result = run_result(spec, losses, history_of())
-    assert result.verdict_text.endswith("on code; it got worse on prose")
+    assert result.verdict_text.startswith("the model improved on held-out text from code: ")
+    assert result.verdict_text.endswith("; it got worse on prose")
     assert [each.verdict for each in result.sources] == ["improved", "worse", "unmeasured"]

@@ -50,6 +50,9 @@ def planned(tmp_path, monkeypatch):
         monkeypatch.setitem(REPOSITORIES, "acme/lines", {"train.parquet": out.getvalue()})
         Path("files.jsonl").write_text("".join(json.dumps(each) + "\n" for each in texts("file", 2000)))
         Path("notes.txt").write_text("".join(each["text"] + "\n" for each in texts("note", 300)))
+        Path("pairs.tsv").write_text(
+            "".join(f"file {n} is in room\tfile {n} room in is\n" for n in "abcdefgh")
+        )
         save_model(tmp_path / "model", "llama")
         sources = [
             "--data=files.jsonl",
@@ -57,6 +60,7 @@ def planned(tmp_path, monkeypatch):
             "--data=notes.txt",
             "--mix=80,20,0",
             "--share-data",
+            "--pairs=pairs.tsv",
         ]
         with monkeypatch.context() as patch:
             patch.setattr(documents, "READ_WHOLE_BYTES_MAX", 1000)
@@ -122,6 +126,8 @@ async def test_three_members_keep_the_shares_across_a_restart(planned, tmp_path)
             [each.loss_before for each in statuses[0].result.sources]
         )
         assert all(each.loss_after < each.loss_before for each in sources[:2])
+    assert {status.result.pairs for status in statuses} == {statuses[0].result.pairs}
+    assert statuses[0].result.pairs.count == 8
     share = streamed_share([node for node, status in zip(nodes, statuses, strict=True) if status.step])
     print(f"steps: {[status.step for status in statuses]}, streamed share: {share:.1%}")
     assert share == pytest.approx(0.2, abs=0.03)
@@ -129,4 +135,5 @@ async def test_three_members_keep_the_shares_across_a_restart(planned, tmp_path)
     for command in (["export", "--out=tuned"], ["train", "continue", "more.toml"]):
         assert await trio.to_thread.run_sync(main, [*command, "--home=a"]) == 0
     assert "only measured" in Path("tuned/README.md").read_text()
-    assert "acme/lines" in Path("more.toml").read_text()
+    assert "8 sentence pairs" in Path("tuned/README.md").read_text()
+    assert all(each in Path("more.toml").read_text() for each in ("acme/lines", "[data.pairs]"))

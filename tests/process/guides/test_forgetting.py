@@ -40,7 +40,9 @@ async def test_the_general_text_follows_a_mixture_in_every_report(tmp_path, monk
         (status,) = await until([node], lambda statuses: statuses[0].result is not None)
     assert [each.label for each in status.result.sources] == ["source 1", "source 2", "general text"]
     general = status.result.sources[-1]
-    losses = f"{general.loss_before:.4f} before, {general.loss_after:.4f} after"
+    losses = (
+        f"{general.bits_per_byte_before:.4f} bits per byte before, {general.bits_per_byte_after:.4f} after"
+    )
 
     capsys.readouterr()
     await trio.to_thread.run_sync(main, ["status", "--home=a"])

@@ -59,7 +59,7 @@ def losses_in(text):
 
 
 def read_result(page):
-    """Return the losses on the page, and the answers of the base and the tuned model to QUESTION."""
+    """Return the bits per byte on the page, and the answers of the base and the tuned model to QUESTION."""
     page.wait_for_selector("#result.improved")
     assert f'"{page.locator(".examples button").first.inner_text()}"' in HELD_OUT.read_text()
     assert page.locator("#contributions tbody tr").count() == 2
@@ -102,7 +102,7 @@ def _interruptible_children():
 @pytest.mark.timeout(900)
 def test_every_place_shows_the_losses_and_answers_of_transformers(members):
     ada, bo = members
-    shown = {}
+    shown, bits = {}, {}
     with ada.running("--run", "run.toml", "--base", "model", "--wait-for", "2", *MEMBER):
         trio.run(logged, ada, "waiting for members")
         invite = json.loads(gossamer("invite", "--home", "ada", "--json").stdout)["invite"]
@@ -112,7 +112,7 @@ def test_every_place_shows_the_losses_and_answers_of_transformers(members):
             assert page.locator("#result").is_hidden()
             with bo.running(invite, "--no-linger", *MEMBER, verb="join"):
                 assert bo.process.wait(WAIT_S_MAX) == 0
-            shown["dashboard"], answers = read_result(page)
+            bits["dashboard"], answers = read_result(page)
             export = shlex.split(page.locator("#result code").inner_text())[1:]
         summary = trio.run(logged, ada, "run finished")
         shown["summary"] = f"{summary['loss_before']:.4f}", f"{summary['loss_after']:.4f}"
@@ -127,7 +127,7 @@ def test_every_place_shows_the_losses_and_answers_of_transformers(members):
     ) as server:
         url = trio.run(printed_url, log)
         with browser() as chromium, window(chromium, url) as page:
-            shown["dashboard, stopped"], stored_answers = read_result(page)
+            bits["dashboard, stopped"], stored_answers = read_result(page)
             assert shlex.split(page.locator("#result code").inner_text())[1:] == export
             assert main(export) == 0
         server.send_signal(signal.SIGINT)
@@ -136,6 +136,8 @@ def test_every_place_shows_the_losses_and_answers_of_transformers(members):
     folders = Path("model"), Path(export[export.index("--out") + 1])
     card = (folders[1] / "README.md").read_text()
     shown["model card"] = tuple(re.findall(r"\| Held-out loss (?:before|after) \| (\d+\.\d{4})", card))
+    in_card = tuple(re.findall(r"\| Held-out bits per byte (?:before|after) \| (\d+\.\d{4})", card))
+    assert set(bits.values()) == {in_card}
     expected = [*map(transformers_loss, folders)]
     for place, (before, after) in (shown | {"transformers": expected}).items():
         print(f"{place:20}{before} before, {after} after")

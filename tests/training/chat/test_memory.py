@@ -89,7 +89,7 @@ def test_exported_adapters_answer_the_same_on_a_streamed_base(run, tmp_path, mon
         model.close()
         answers.append("".join(part.text for part in parts))
     assert answers[0] == answers[1] != ""
-    assert len([entry for entry in log_entries if "answers will be slow" in entry["event"]]) == 1
+    assert len([entry for entry in log_entries if "will be slow" in entry["event"]]) == 1
 
 
 def test_exported_adapters_answer_on_a_base_in_4_bits(run, tmp_path):

@@ -46,18 +46,19 @@ export function showResult({ result, export: commands, contributors }) {
   find("#result").hidden = !result;
   if (!result) return;
   find("#result").className = result.verdict;
-  const [verdict, evidence] = result.verdict_text.replace("+/-", "±").split(": ");
+  const [verdict, ...evidence] = result.verdict_text.split(": ");
   setText("#result .verdict", capitalized(verdict));
   find("#result dl").hidden = result.loss_after === null;
   // These have the same digits as the summary and the model card, however small they are.
-  setText("#result .before", result.loss_before?.toFixed(4) ?? "–");
-  setText("#result .after", result.loss_after?.toFixed(4) ?? "–");
-  find("#result dl").title = result.loss_text;
-  const sources = result.sources.map(({ text }) => `on ${text}`);
+  const figure = result.bits_per_byte_after === null ? "loss" : "bits_per_byte";
+  setText("#result dt", figure === "loss" ? "held-out loss before" : "bits per byte before");
+  setText("#result .before", result[`${figure}_before`]?.toFixed(4) ?? "–");
+  setText("#result .after", result[`${figure}_after`]?.toFixed(4) ?? "–");
+  const findings = result.findings.map(({ label, text }) => `${label}: ${text}`);
   const shares = !contributors.length && result.members_text;
   const { choice_text: choice, forgetting_text: forgetting, alone_text: alone } = result;
-  const notes = [evidence, choice, ...sources, forgetting, shares, alone].filter(Boolean);
-  update(find("#result ul"), notes.map((text) => element("li", `${capitalized(text)}.`)));
+  const notes = [evidence.join(": "), ...findings, choice, forgetting, shares, alone].filter(Boolean);
+  update(find("#result ul"), notes.map((text) => element("li", `${capitalized(text.replaceAll("+/-", "±"))}.`)));
   find("#result .export").hidden = !commands;
   update(find("#result .export p"), commands.split("    ").map((command) => element("code", command)));
 }

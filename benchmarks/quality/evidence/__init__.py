@@ -1,0 +1,1 @@
+"""Checks the figures of ``gossamer eval`` and of a run's result."""

@@ -1,0 +1,140 @@
+"""The part of ``gossamer eval`` that scores models on the user's text and sentence pairs."""
+
+from __future__ import annotations
+
+import contextlib
+import gc
+import os
+import tempfile
+import time
+from dataclasses import dataclass, field, replace
+from pathlib import Path
+
+import msgspec
+import trio
+
+from gossamer.cli.common import CommandContext
+from gossamer.cli.inputs.weights import WEIGHTS_NAMES
+from gossamer.cli.views.scores import score_notes, score_table
+from gossamer.common.formatting import percent, rough_duration
+from gossamer.common.system import shell
+from gossamer.node.daemon.control.socket import Score
+from gossamer.node.daemon.monitoring.activity import ACTIVITY
+from gossamer.node.downloads.hub_data import local_data
+from gossamer.node.downloads.progress import TimeLeft
+from gossamer.node.home.config import NodeConfig
+from gossamer.node.model.named_models import NamedModel, check_has_adapters
+from gossamer.node.model.scoring import ScoreJob
+from gossamer.node.model.weights import ModelKind
+from gossamer.node.planning.data_files import detect_source, locate_data
+from gossamer.node.result.score_table import Scored, ScoreRow, score_rows
+from gossamer.node.runs.past_runs import PastRun
+from gossamer.training.data.evaluation.pairs import read_pairs
+from gossamer.training.data.evaluation.sample import SAMPLE_BYTES, Sample, sample_documents
+from gossamer.training.data.read_report import ReadReport
+from gossamer.training.models.loading.adapter_folder import AdapterFolder
+
+NODE_TIMEOUT_S = 24 * 3600.0
+"""A large model on a CPU needs hours."""
+RUN_FOLDER = "tuned"
+
+
+def read_sample(
+    common: CommandContext, data: Path | None, pairs: Path | None, bytes_max: int | None, config: NodeConfig
+) -> Sample:
+    """Raises GossamerError."""
+    table, documents, report = pairs and read_pairs(local_data(pairs)), [], ReadReport()
+    if data is not None:
+        location = replace(locate_data(data, config), exclude=common.home.data_folder)
+        documents = sample_documents(detect_source(location), location, bytes_max or SAMPLE_BYTES, report)
+    for label, remarks in (("data", report.remarks()), ("pairs", table.remarks if table else ())):
+        for remark in remarks:
+            common.hint(f"{label:<9}{remark}")
+    return Sample.of(documents, table.pairs if table else ())
+
+
+def score_named(
+    common: CommandContext, names: list[str], base: Path | None, job: ScoreJob, rows: list[ScoreRow]
+) -> str:
+    """Fill ``rows`` as each model is done, and return lm-eval's arguments for the last. Raises GossamerError."""
+    common.doing("finding the models")
+    models = [NamedModel.find(name, base) for name in names]
+    if base is not None:
+        check_has_adapters(models)
+    scored: list[Scored] = []
+    for model in models:
+        common.doing(f"loading {model.name}")
+        scored.append(job.score_named(model))
+        rows[:] = score_rows(scored)
+        gc.collect()  # A model has reference cycles, and the next one needs its memory.
+    return _lm_eval_arguments(models[-1])
+
+
+def score_stored(
+    common: CommandContext, run: PastRun, which: ModelKind | None, job: ScoreJob
+) -> list[ScoreRow]:
+    home = common.home
+    common.doing("loading the model")
+    # A running node touches only its own run's folder.
+    with home.lock() if home.lock_holder() is None else contextlib.nullcontext(), home.translate_errors():
+        return _with_names(score_rows(trio.run(job.score_stored, home, run, which)))
+
+
+def score_on_node(common: CommandContext, which: ModelKind | None, job: ScoreJob) -> list[ScoreRow]:
+    """The node's trainer has the model, and the device may have no room for a second copy."""
+    common.doing("scoring on the node, which takes no steps meanwhile")
+    with tempfile.TemporaryDirectory(prefix="gossamer-", ignore_cleanup_errors=True) as folder:
+        file = Path(folder, "sample")
+        job.sample.write(file)
+        request = Score(path=os.fspath(file), which=which, context=job.context)
+        return _with_names(
+            common.request("score", request, result_type=list[ScoreRow], timeout_s=NODE_TIMEOUT_S)
+        )
+
+
+def _with_names(rows: list[ScoreRow]) -> list[ScoreRow]:
+    return [msgspec.structs.replace(row, model=WEIGHTS_NAMES[row.model]) for row in rows]
+
+
+def print_scores(common: CommandContext, rows: list[ScoreRow], further: list[str]) -> None:
+    if common.json:
+        for row in rows:
+            common.print(row, "")
+    elif rows:
+        common.out().print(score_table(rows))
+        text = common.target.adapt("\n".join(["", *score_notes(rows), *further]))
+        common.out().print(text, markup=False, soft_wrap=True)
+
+
+def lm_eval_lines(arguments: str) -> list[str]:
+    command = f"lm_eval --model hf --model_args {shell.quote(arguments)} --tasks TASK"
+    return [f"tasks    for other tasks, install lm_eval[hf] in an environment of its own, and run: {command}"]
+
+
+def lm_eval_lines_of_run(run: str | None) -> list[str]:
+    export = shell.join(
+        ["gossamer", "export", *(["--run", run] if run else []), "--merged", "--out", RUN_FOLDER]
+    )
+    return [f"export   {export}", *lm_eval_lines(f"pretrained={RUN_FOLDER}")]
+
+
+def _lm_eval_arguments(model: NamedModel) -> str:
+    name = os.path.expanduser(model.name)
+    if model.adapters is None or model.weights_folder.samefile(model.adapters):
+        return f"pretrained={name}"
+    adapter = AdapterFolder.read(model.adapters)
+    return f"pretrained={adapter.base if adapter.has_hub_base else model.weights_folder},peft={name}"
+
+
+@dataclass
+class ShownProgress:
+    """Shows how far the scoring of a model is."""
+
+    _times: dict[str, TimeLeft] = field(default_factory=dict)
+
+    def __call__(self, name: str, done: int, total: int) -> None:
+        now_s = time.monotonic()  # noqa: TID251 - outside the event loop
+        left_s = self._times.setdefault(name, TimeLeft()).update(total - done, now_s)
+        kind = f"scoring {WEIGHTS_NAMES.get(name, name)}"
+        left = f", about {rough_duration(left_s)} left" if left_s else ""
+        ACTIVITY.set(kind, f"{kind}: {done:,} of {total:,} tokens{left}", percent=percent(done, total))

@@ -1,0 +1,121 @@
+"""Scores models that no node holds: those that the user names, or a stored run and its base."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, replace
+from functools import partial
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from gossamer.common.out_of_memory import explain_out_of_memory
+from gossamer.node.base.base import build_builtin_model
+from gossamer.node.downloads.files import FOLDER
+from gossamer.node.home.config import NodeConfig
+from gossamer.node.home.folder import Home
+from gossamer.node.model.choosing import choose_weights
+from gossamer.node.model.last_result import stored_initial_weights, stored_pretrained
+from gossamer.node.model.named_models import BASE_DTYPES, NamedModel
+from gossamer.node.model.stored_weights import stored_weights
+from gossamer.node.model.weights import ModelKind
+from gossamer.node.result.score_table import Scored
+from gossamer.node.runs.past_runs import PastRun
+from gossamer.node.runs.stored_run import StoredRun
+from gossamer.node.runs.trained_precision import trained_precision
+from gossamer.p2p.identity.keys import Identity
+from gossamer.training.chat.memory import choose_frozen_base
+from gossamer.training.data.evaluation.sample import Sample
+from gossamer.training.devices.capabilities import DeviceCapabilities, detect_capabilities
+from gossamer.training.devices.selection import resolve_device
+from gossamer.training.inner.batch_runner import BatchRunner
+from gossamer.training.inner.precision import MixedPrecision
+from gossamer.training.inner.scoring.context import SCORING_REMEDY, run_context, scored_context
+from gossamer.training.inner.scoring.passages import BytePassages, PassageEncoder, TokenPassages
+from gossamer.training.inner.scoring.scorer import TextScorer
+from gossamer.training.inner.scoring.windows import BATCH_TOKENS
+from gossamer.training.layout import ParameterLayout
+from gossamer.training.models.forward.packed_inputs import take_packed_inputs
+from gossamer.training.models.tuning.tuned_model import TunedModel
+from gossamer.training.spec.models import HuggingFaceSpec
+from gossamer.training.tokens.tokenization import ModelEncoder
+
+PASS_ROWS = 32
+"""This many sequences share each pass over streamed layers, unless they do not fit."""
+
+
+@dataclass(frozen=True, slots=True)
+class ScoreJob:
+    """The methods raise GossamerError."""
+
+    sample: Sample
+    config: NodeConfig
+    context: int | None
+    progress: Callable[[str, int, int], None]
+    """Receives the model's name, the number of tokens that have been scored, and their total."""
+
+    def score_named(self, named: NamedModel) -> Scored:
+        device, context = resolve_device(self.config.device), scored_context(named.pretrained, self.context)
+        dtype = BASE_DTYPES.get(self.config.base_precision)
+        frozen = choose_frozen_base(named.pretrained, named.weights_folder, _machine(device), dtype)
+        encoder = ModelEncoder(named.pretrained, plain_completions=self.config.plain_completions)
+        with explain_out_of_memory("scoring the model", remedy=SCORING_REMEDY):
+            model = named.load(frozen, device)
+            _merge_trained_rows(model)
+            take_packed_inputs(model)
+            scorer = _scorer(model, TokenPassages(encoder), device, context)
+            return self._score(named.name, frozen.dtype, scorer, {})
+
+    async def score_stored(self, home: Home, run: PastRun, which: ModelKind | None) -> list[Scored]:
+        """Score the run's base, and then ``which``. They are named by their kinds."""
+        stored, peer = await StoredRun.open(home, run), Identity.load(home.identity_file).peer
+        with explain_out_of_memory("scoring the model", remedy=SCORING_REMEDY):
+            scorer, tuned = await self._load_stored(home, run)
+            layout = ParameterLayout.of(scorer.model, run.spec.exchange.fragments)
+
+            async def read(kind: ModelKind) -> dict[str, Tensor]:
+                if kind == "base":
+                    return await stored_initial_weights(home, run, tuned, layout, peer)
+                return layout.views((await stored_weights(stored, layout, kind))[0])
+
+            precision = (tuned and tuned.base_precision) or "fp32"
+            which, weights = await choose_weights(which, stored.chosen_best, read)
+            base = [] if which == "base" else [self._score("base", precision, scorer, await read("base"))]
+            return [*base, self._score(which, precision, scorer, weights)]
+
+    async def _load_stored(self, home: Home, run: PastRun) -> tuple[TextScorer, TunedModel | None]:
+        spec, device, run_folder = run.spec, resolve_device(self.config.device), home.run_folder(run.id)
+        if not isinstance(spec.model, HuggingFaceSpec):
+            context = run_context(spec, None, self.context)
+            return _scorer(build_builtin_model(spec).to(device), BytePassages(), device, context), None
+        pretrained, folder = await stored_pretrained(home, run), run_folder / FOLDER
+        context = run_context(spec, pretrained, self.context)
+        plain = spec.shared_data.plain_completions if spec.shared_data else self.config.plain_completions
+        encoder = ModelEncoder(pretrained, plain_completions=plain)
+        dtype = BASE_DTYPES.get(self.config.base_precision) or trained_precision(run_folder, device.type)
+        frozen = choose_frozen_base(pretrained, folder, _machine(device), dtype)
+        tuned = TunedModel(spec, pretrained, encoder.template, device=device, folder=folder, frozen=frozen)
+        return _scorer(tuned.model, TokenPassages(encoder), device, context), tuned
+
+    def _score(self, name: str, precision: str, scorer: TextScorer, weights: Mapping[str, Tensor]) -> Scored:
+        scorer = replace(scorer, progress=partial(self.progress, name))
+        return Scored(name, precision, scorer.score_sample(weights, self.sample))
+
+
+def _machine(device: torch.device) -> DeviceCapabilities:
+    """A model that does not fit is streamed. Rounding it to 4 bits would put it at a disadvantage."""
+    return replace(detect_capabilities(device), fast_4bit=False)
+
+
+def _scorer(model: Any, encoder: PassageEncoder, device: torch.device, context: int) -> TextScorer:
+    rows = max(1, BATCH_TOKENS // context)
+    runner = BatchRunner(model, MixedPrecision(model, device, None), None, batch=rows, accumulate=PASS_ROWS)
+    return TextScorer(model, encoder, device, context, runner)
+
+
+def _merge_trained_rows(model: Any) -> None:
+    """With peft's wrapper around the output head, all logits of a long window would exist at once."""
+    for path, layer in list(model.named_modules()):
+        if hasattr(layer, "token_adapter"):
+            model.set_submodule(path, layer.unload_and_optionally_merge_module(True, False, None))

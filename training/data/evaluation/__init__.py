@@ -1,0 +1,1 @@
+"""Reads the data on which models are only scored: any text, and sentence pairs."""
