@@ -9,6 +9,8 @@ from gossamer.training.spec.run_spec import RunSpec
 from gossamer.training.spec.sections import JsonlDataSpec, TextDataSpec
 from gossamer.training.spec.shared_data import SharedDataSpec
 
+GENERAL_TEXT, GENERAL_WEIGHT = "HuggingFaceFW/fineweb-edu:sample-10BT", 10
+
 
 def data_text(spec: RunSpec) -> str:
     """Return what the run trains on, or what a member has to bring."""
@@ -43,8 +45,14 @@ def _source_text(shared: SharedDataSpec) -> str:
 
 def forgetting_remedy(spec: RunSpec) -> str:
     """Say how a run like ``spec`` gets more general text. The words follow "start a run"."""
-    if spec.mixed_sources:
+    if any(each.share for each in spec.mixed_sources):
         return "that gives general text a larger weight in --mix"
-    if spec.shared_data:
-        return "with --share-data --data TEXT --data HuggingFaceFW/fineweb-edu:sample-10BT --mix 90,10"
-    return "in which members add general text to their --data folders"
+    return general_text_remedy(spec)
+
+
+def general_text_remedy(spec: RunSpec) -> str:
+    """The same for a run that has no general text."""
+    if not spec.shared_data:
+        return "in which members add general text to their --data folders"
+    weights = "".join(f"{(100 - GENERAL_WEIGHT) * share:.3g}," for _, share in spec.shared_sources)
+    return f"that adds these options at the end: --data {GENERAL_TEXT} --mix {weights}{GENERAL_WEIGHT}"

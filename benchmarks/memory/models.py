@@ -11,7 +11,7 @@ from msgspec import UNSET
 from msgspec.structs import replace
 
 from gossamer.node.planning.pretraining import adapter_pretraining
-from gossamer.node.planning.token_counts import OCCURRENCES_MIN, TokenCounts
+from gossamer.node.planning.teaching.token_counts import OCCURRENCES_MIN, TokenCounts
 from gossamer.training.inner.workload import Workload, workload_of
 from gossamer.training.models.huggingface import inspect_config
 from gossamer.training.spec.adapter_pretraining import USUAL_TOKENS

@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
 import typer
+from rich.markup import escape
 
 from gossamer.cli.common import CommandContext, command, path_option
 from gossamer.cli.inputs.data_options import ColumnsOption, single_data
@@ -24,6 +25,7 @@ from gossamer.training.spec.models import CustomSpec, HuggingFaceSpec, MlpSpec
 from gossamer.training.spec.sections import StdlibDataSpec
 
 if TYPE_CHECKING:
+    from gossamer.node.planning.teaching.other_models import OtherModel
     from gossamer.training.data.loading.location import DataLocation
     from gossamer.training.models.pretrained import Pretrained
     from gossamer.training.spec.run_spec import RunSpec
@@ -48,10 +50,12 @@ def show(
             help="Run spec, or run in this home, that reads the data. Without it or --model, the last run is used.",
         ),
     ] = None,
-    model: Annotated[
-        str | None,
+    models: Annotated[
+        list[str] | None,
         typer.Option(
-            "--model", metavar="NAME|DIR", help="Read the data as a new run of this Hugging Face model would."
+            "--model",
+            metavar="NAME|DIR",
+            help="Read the data as a new run of this Hugging Face model would. Repeat it to compare models.",
         ),
     ] = None,
     base: Annotated[
@@ -69,11 +73,13 @@ def show(
 ) -> None:
     """Print a few examples exactly as the model sees them, and count the whole data.
 
-    It marks the trained tokens, and reports what is split, skipped or ignored. No weights are downloaded.
+    It marks the trained tokens, and reports what is split, skipped or ignored. With several models, it prints
+    the tokens of the data and the time and memory of the job for each instead. No weights are downloaded.
     """
     from gossamer.node.runs.spec_files import read_in_home
     from gossamer.training.tokens.run_rules import may_shard
 
+    model = models[0] if models else None
     if model is not None and run is not None:
         raise typer.BadParameter("pass either --model or --run; for the run's model directory, use --base")
     if base is not None and run is None:
@@ -89,10 +95,14 @@ def show(
     flags = {"columns": str(columns) if columns else None, "device": device}
     config = load_run_config(home, resumed, os.environ, flags).config
     given, data = data, data or config.data_path
+    if models and len(models) > 1:
+        _compare(common, models, _required(data), config)
+        return
+    better: tuple[OtherModel, ...] = ()
     with common.activity("inspecting the model and the data"):
         pretrained: Pretrained | None
         if model is not None:
-            spec, pretrained = _new_run(model, _required(data), config)
+            spec, pretrained, better = _new_run(model, _required(data), config)
         elif stored is not None:
             spec, pretrained = stored.spec, _model_of(common, stored.spec, None)
         elif run is not None:
@@ -109,10 +119,26 @@ def show(
     if location.mixed:
         common.hint("note     this is the first source of a mixture; name another with --data and --model")
     _show(common, spec, pretrained, location, first=first, count=count)
+    if better:
+        from gossamer.cli.views.plan import better_model_rows
+
+        for label, text in better_model_rows(better, str(model), data):
+            common.hint(f"{label:<10} {text}")
 
 
-def _new_run(model: str, data: Path, config: NodeConfig) -> tuple[RunSpec, Pretrained]:
-    """Return the spec that ``run --model`` would plan, apart from its length, and the model."""
+def _compare(common: CommandContext, models: list[str], data: Path, config: NodeConfig) -> None:
+    with common.activity("inspecting the models and the data"):
+        from gossamer.cli.views.data import comparison_lines
+        from gossamer.node.planning.teaching.comparison import compare_models
+
+        candidates = compare_models(models, data, common.home.data_folder, config, common.doing)
+    common.print({"models": candidates}, escape("\n".join(comparison_lines(candidates))))
+
+
+def _new_run(
+    model: str, data: Path, config: NodeConfig
+) -> tuple[RunSpec, Pretrained, tuple[OtherModel, ...]]:
+    """Return the spec that ``run --model`` would plan, apart from its length, the model, and better ones."""
     from gossamer.node.planning.fine_tune import draft_fine_tune, inspect_requested_model
     from gossamer.node.planning.private_run import draft_private_run, not_records
 
@@ -125,7 +151,7 @@ def _new_run(model: str, data: Path, config: NodeConfig) -> tuple[RunSpec, Pretr
         tune = draft_private_run(request, inspect_requested_model(request, config), location, config)
     else:
         raise not_records()
-    return tune.spec, tune.model.pretrained
+    return tune.spec, tune.model.pretrained, tune.better_models(summary)
 
 
 def _show(

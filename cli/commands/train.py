@@ -149,7 +149,7 @@ def continue_last(
     """Write a run spec that continues training from the result of an earlier run.
 
     The node must be stopped. The result is a new run, so the other members need a new invite.
-    By default, it is as long as the earlier run.
+    By default, it is as long as the earlier run, or as the text that was added to shared data calls for.
     """
     import trio
 
@@ -234,7 +234,7 @@ def continue_last(
         reading = "reading goes on where it stopped" if spec.train.continues else "batches are sampled anew"
         lines.append(f"resumes  at a learning rate of {spec.optimizer.learning_rate:.2g}; {reading}")
     elif not spec.one_byte:
-        lines += view.continuation_lines(spec)
+        lines += view.continuation_lines(plan, spec)
     if past.step < past.spec.train.steps and not (remaining or past.spec.one_byte):
         lines += [
             "note     that run is unfinished, but the schedule starts over",
@@ -245,9 +245,7 @@ def continue_last(
             "shared   nothing, unlike before: each member needs its own data, unless you add --share-data"
         )
     if len({each.shared_data and each.shared_data.listing for each in (past.spec, spec)}) > 1:
-        lines.append(
-            "note     the held-out records are chosen anew, and may have been trained; a validation file avoids that"
-        )
+        lines += view.held_out_lines(plan.added)
     if as_before := kept.for_spec(spec).as_flags():
         lines.append(f"options  as before: {as_before}")
     options = [*view.data_flags(spec, data, flags.columns), *flags.for_run(), *consent]

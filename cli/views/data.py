@@ -6,14 +6,15 @@ Trained text is marked in the margin as well as by colour, so nothing in the dat
 from __future__ import annotations
 
 import unicodedata
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from typing import TYPE_CHECKING
 
 from rich.text import Text
 
-from gossamer.common.formatting import pluralize
+from gossamer.common.formatting import format_bytes, pluralize, rough_duration
 
 if TYPE_CHECKING:
+    from gossamer.node.planning.teaching.comparison import Candidate
     from gossamer.training.tokens.preview import DataCounts, Example, ShownSequence
 
 NEWLINE = "\N{DOWNWARDS ARROW WITH CORNER LEFTWARDS}"
@@ -80,6 +81,33 @@ def count_lines(counts: DataCounts, context: int) -> Iterator[str]:
     ):
         for number, line in enumerate(lines):
             yield f"{'' if number else label:10} {visible(line)}"
+
+
+def comparison_lines(candidates: Sequence[Candidate]) -> Iterator[str]:
+    fewest = min(each.tokens for each in candidates if each.tokens)
+    header = ["model", "tokens", "", "epochs", "time here", "GPU memory", "RAM"]
+    rows = [header, *(_comparison_row(each, fewest) for each in candidates if not each.error)]
+    widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
+    for row in rows:
+        yield "  ".join(map(str.ljust, row, widths)).rstrip()
+    for each in candidates:
+        if each.error:
+            yield f"{visible(each.model)} cannot be trained: {visible(each.error)}"
+    yield "The figures are estimates for the default plan, with one member. gossamer train new prints the rest."
+
+
+def _comparison_row(candidate: Candidate, fewest: int) -> list[str]:
+    needs = candidate.member_needs_bytes
+    assert candidate.tokens
+    assert needs
+    return [
+        visible(candidate.model),
+        f"{float(f'{candidate.tokens:.3g}'):,.0f}",
+        f"x {candidate.tokens / fewest:.1f}",
+        f"{candidate.epochs:.2g}",
+        "does not fit" if candidate.duration_s is None else rough_duration(candidate.duration_s),
+        *(format_bytes(size) if size else "-" for size in (needs.gpu_memory, needs.ram)),
+    ]
 
 
 def visible(text: str) -> str:

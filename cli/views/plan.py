@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path
 
@@ -10,15 +11,18 @@ import msgspec
 from gossamer.cli.views.status import parameters_text
 from gossamer.common.formatting import format_bytes, pluralize, rough_duration
 from gossamer.common.system import shell
-from gossamer.node.data_text import forgetting_remedy, share_text, shared_text
+from gossamer.node.data_text import general_text_remedy, share_text, shared_text
 from gossamer.node.estimates.traffic import Traffic
 from gossamer.node.planning.context import ContextPlan
 from gossamer.node.planning.epoch import Epoch
 from gossamer.node.planning.length import Length, two_digits
-from gossamer.node.planning.plan import ModelFacts, RunPlan, TeachingFacts
+from gossamer.node.planning.plan import ModelFacts, RunPlan
 from gossamer.node.planning.request import RunRequest
 from gossamer.node.planning.step_size import Sizing
 from gossamer.node.planning.step_time import StepTime
+from gossamer.node.planning.teaching.added_text import AddedText
+from gossamer.node.planning.teaching.facts import TeachingFacts
+from gossamer.node.planning.teaching.other_models import OtherModel
 from gossamer.training.data.parsing.columns import Columns
 from gossamer.training.one_byte.subspace import BASIS_CODEC
 from gossamer.training.privacy.spent import epsilon_text
@@ -29,21 +33,21 @@ from gossamer.training.spec.sections import StdlibDataSpec
 from gossamer.training.spec.step_plan import StepPlan
 from gossamer.training.tokens.long_records import describe_cut_texts
 
-POOR_BYTES_PER_TOKEN = 2.5
-"""Tokenizers reach 4 or more in the languages that they were made for."""
-
 
 def plan_facts(plan: RunPlan) -> dict[str, object]:
     facts: dict[str, object] = {"name": plan.spec.name}
     if model := plan.model:
         facts |= {"model": model.name, "revision": model.revision}
         facts |= {"parameters": model.parameters, "parameters_trained": model.trained}
-        if model.needs:
+        if model.is_demanding:
             facts |= {"tokens": plan.length.tokens, "member_needs_bytes": msgspec.to_builtins(model.needs)}
     if lora := plan.spec.lora:
         facts |= {"rank": lora.rank, "trained_rows": len(lora.row_ids)}
     if plan.teaching:
-        facts["bytes_per_token"] = plan.teaching.bytes_per_token
+        facts |= {"bytes_per_token": plan.teaching.bytes_per_token, "row_share": plan.teaching.row_share}
+        facts["better_models"] = msgspec.to_builtins(plan.teaching.better_models)
+    if plan.added:
+        facts["added_text"] = msgspec.to_builtins(plan.added)
     if plan.data:
         facts |= {"source": plan.data.source, "data": plan.data.description}
         facts |= {"corpus": msgspec.to_builtins(plan.data.corpus)} if plan.data.corpus else {}
@@ -56,8 +60,8 @@ def plan_facts(plan: RunPlan) -> dict[str, object]:
         facts["traffic_bytes"] = msgspec.to_builtins(plan.traffic)
     if shared := plan.spec.shared_data:
         facts["shared_data"] = msgspec.to_builtins(shared)
-    if mix := _mix(plan.length):
-        facts["mix"] = [{"label": label, "share": share, "epochs": epochs} for label, share, epochs in mix]
+    if mix := plan.length.mix:
+        facts["mix"] = [each._asdict() for each in mix]
     if plan.privacy and plan.spec.privacy:
         facts["privacy"] = msgspec.to_builtins(plan.spec.privacy) | msgspec.to_builtins(plan.privacy)
     if plan.warnings:
@@ -77,7 +81,7 @@ def plan_lines(plan: RunPlan, request: RunRequest) -> list[str]:
     if plan.sizing:
         lines.append(_sizing_line(plan.sizing))
     lines += _length_lines(plan.length)
-    lines += [f"{label:<8} {text}" for label, text in _mix_rows(plan.length) + _size_rows(plan)]
+    lines += [f"{label:<8} {text}" for label, text in _mix_rows(plan.length) + _size_rows(plan, request)]
     if plan.traffic:
         lines.append(f"traffic  {plan.traffic.total_text()}")
         if daily := plan.traffic.daily:
@@ -99,13 +103,15 @@ def summary_rows(plan: RunPlan, request: RunRequest) -> list[tuple[str, str]]:
         time = f"about {rough_duration(length.duration_s)} on this machine"
         if request.testnet_nodes > 1:
             time += ", and longer while several nodes share it"
+        if plan.spec.train.patience:
+            time += ", or less if the held-out loss rises"
     rows = [
         ("model", f"{plan.model.name or Path(str(request.model)).name} {method}, {parameters:,} parameters"),
         ("length", f"{steps}, {length.coverage()} with {pluralize(length.members, 'member')}"),
         ("time", f"{time}; set it with {_length_options(plan.spec)}"),
         *_corpus_rows(plan),
         *_mix_rows(length),
-        *_size_rows(plan),
+        *_size_rows(plan, request),
     ]
     if plan.traffic:
         rows += [plan.traffic.row(), *_budget_rows(plan.traffic)]
@@ -173,24 +179,14 @@ def _warning_rows(plan: RunPlan) -> list[tuple[str, str]]:
     return [row for each in plan.warnings for row in (("warning", each.what), ("fix", each.fix))]
 
 
-def _mix(length: Length) -> list[tuple[str, float, float]]:
-    """Return the label, the share and the epochs of each source of a mixture."""
-    if not isinstance(epoch := length.epoch, Epoch) or not epoch.sources or length.epochs is None:
-        return []
-    return [
-        (source.label or "", share, length.epochs * epoch.sequences * share / sequences)
-        for (source, share), sequences in zip(length.spec.shared_sources, epoch.sources, strict=True)
-    ]
-
-
 def _mix_rows(length: Length) -> list[tuple[str, str]]:
     return [
         ("mix", f"{label}: {share_text(share)}" + (f"; epochs: about {two_digits(epochs)}" if share else ""))
-        for label, share, epochs in _mix(length)
+        for label, share, epochs in length.mix
     ]
 
 
-def _size_rows(plan: RunPlan) -> list[tuple[str, str]]:
+def _size_rows(plan: RunPlan, request: RunRequest) -> list[tuple[str, str]]:
     """Say whether the size of the model suits the data and this machine, and what it asks of members."""
     if (model := plan.model) is None:
         return []
@@ -207,14 +203,9 @@ def _size_rows(plan: RunPlan) -> list[tuple[str, str]]:
                     f"{TOKENS_PER_PARAMETER} per parameter is usual; in this time, a smaller model learns more",
                 )
             )
-    elif model.has_large_text and not (plan.spec.one_byte or plan.spec.privacy):
-        advice = "start from a whole model" if plan.spec.lora else "add --lora or --full"
-        rows.append(
-            ("note", f"a fine-tune absorbs little of this much text; to continue pretraining, {advice}")
-        )
     if plan.teaching:
-        rows += _teaching_rows(plan.teaching, plan.spec)
-    if model.needs:
+        rows += _teaching_rows(plan.teaching, plan.spec, request)
+    if model.is_demanding and model.needs:
         is_quantized = plan.spec.lora and model.needs.gpu_memory
         rows.append(
             ("needs", f"per member{', with the base model in 4 bits' if is_quantized else ''}, {model.needs}")
@@ -226,25 +217,39 @@ def _size_rows(plan: RunPlan) -> list[tuple[str, str]]:
     return rows
 
 
-def _teaching_rows(facts: TeachingFacts, spec: RunSpec) -> list[tuple[str, str]]:
+def _teaching_rows(facts: TeachingFacts, spec: RunSpec, request: RunRequest) -> list[tuple[str, str]]:
     rows = [("text", f"a token holds {facts.bytes_per_token:.1f} bytes of it")]
-    if facts.bytes_per_token < POOR_BYTES_PER_TOKEN:
-        remark = "the tokenizer suits this text badly: a model with 4 bytes per token would read it"
-        rows.append(("note", f"{remark} {4 / facts.bytes_per_token:.1f} times as fast"))
+    rows += better_model_rows(facts.better_models, str(request.model), request.data)
     if lora := spec.lora:
-        embeddings = (
-            f"the embeddings of {len(lora.row_ids):,} tokens that make up {facts.row_share:.0%} of the text"
-        )
-        trained = f"adapters of rank {lora.rank}" + (f", and {embeddings}" if lora.row_ids else "")
-        rows.append(("trains", f"{trained}; set it with --rank"))
-    if not spec.mixed_sources:
+        embeddings = f", and {_rows_text(spec, facts)} of the text" if lora.row_ids else ""
+        rows.append(("trains", f"adapters of rank {lora.rank}{embeddings}; set it with --rank"))
+    if not facts.mixes_text:
         rows.append(
-            ("forgets", f"some of what it knew; to reduce that, start a run {forgetting_remedy(spec)}")
+            ("forgets", f"some of what it knew; to reduce that, start a run {general_text_remedy(spec)}")
         )
-    if facts.has_chat_template:
+    if facts.has_chat_template and not facts.mixes_chats:
         remedy = "export the result, and run: gossamer run --model EXPORT --data CHATS"
         rows.append(("chat", f"plain text weakens a model's answers; to restore them, {remedy}"))
     return rows
+
+
+def _rows_text(spec: RunSpec, facts: TeachingFacts) -> str:
+    assert spec.lora
+    return f"the embeddings of {len(spec.lora.row_ids):,} tokens that make up {facts.row_share:.0%}"
+
+
+def better_model_rows(others: Sequence[OtherModel], model: str, data: Path | None) -> list[tuple[str, str]]:
+    if not others:
+        return []
+    best = others[0]
+    models = [word for name in (model, *(each.name for each in others)) for word in ("--model", name)]
+    return [
+        (
+            "note",
+            f"this model needs about {best.factor:.1f} times as many tokens for this script as {best.name}",
+        ),
+        ("compare", shell.join(["gossamer", "data", "show", "--data", str(data), *models])),
+    ]
 
 
 def unused_gpu_warning(plan: RunPlan) -> str | None:
@@ -254,12 +259,33 @@ def unused_gpu_warning(plan: RunPlan) -> str | None:
     return None
 
 
-def continuation_lines(spec: RunSpec) -> list[str]:
+def continuation_lines(plan: RunPlan, spec: RunSpec) -> list[str]:
     scaled = ", times a factor for this model" if spec.scales_with_weights else ""
     order = "unread data first" if spec.train.continues else "the data from its start"
-    return [
+    is_divided = bool(plan.added and plan.added.new_bytes)
+    if plan.added and is_divided:
+        order = f"the {format_bytes(plan.added.new_bytes)} of new text first, with some of the earlier text mixed in"
+    lines = [
         f"rate     a peak of {spec.optimizer.learning_rate:.2g}{scaled}; set it with --learning-rate",
         f"reads    {'random samples of the records' if spec.privacy else order}",
+    ]
+    if plan.teaching and spec.lora and spec.lora.row_ids:
+        text = "the new text" if is_divided else "this text"
+        lines.append(f"trains   as before, {_rows_text(spec, plan.teaching)} of {text}")
+    return lines
+
+
+def held_out_lines(added: AddedText | None) -> list[str]:
+    """Say what becomes of the held-out text of an earlier run that shared other data."""
+    if not (added and added.held_out_bytes):
+        return [
+            "note     the held-out records are chosen anew, and may have been trained; a validation file avoids that"
+        ]
+    copies = f", and {format_bytes(added.withheld_bytes)} of near copies are left out" * bool(
+        added.withheld_bytes
+    )
+    return [
+        f"keeps    the earlier run's {format_bytes(added.held_out_bytes)} of held-out text untrained{copies}"
     ]
 
 

@@ -11,7 +11,7 @@ import numpy as np
 
 from gossamer.node.base.execution_plan import memory_hardship
 from gossamer.node.home.config import NodeConfig
-from gossamer.node.planning.data_files import COUNTED_MAX, DataSummary
+from gossamer.node.planning.data_files import DataSummary
 from gossamer.training.data.documents import (
     Conversation,
     Document,
@@ -184,8 +184,6 @@ def _longest_in_memory(
 def _basis(data: DataSummary) -> str:
     if data.is_sampled:
         return f"in a sample of {data.lengths.count:,} records"
-    if data.lengths.count > COUNTED_MAX:
-        return f"estimated for the first {COUNTED_MAX:,} records"
     return "estimated from a sample" if len(data.lengths.weighted()) < data.lengths.count else ""
 
 

@@ -7,6 +7,7 @@ import dataclasses
 import os
 from pathlib import Path
 
+from msgspec import UNSET
 from msgspec.structs import asdict, replace
 
 from gossamer.common.errors import GossamerError, UsageError
@@ -23,12 +24,16 @@ from gossamer.node.planning.data_files import (
     locate_data,
     resolve_data_path,
 )
-from gossamer.node.planning.length import Doing, find_local_model, plan_length
+from gossamer.node.planning.length import Doing, Length, find_local_model, plan_length
 from gossamer.node.planning.plan import RunPlan
+from gossamer.node.planning.pretraining import default_tokens, with_default_length
 from gossamer.node.planning.private_run import with_privacy_facts
 from gossamer.node.planning.remaining_run import remaining_spec, with_budget_after, with_reading_of
 from gossamer.node.planning.request import RunRequest, with_context
 from gossamer.node.planning.shared_data import DataToShare, stored_location, with_shared_data
+from gossamer.node.planning.teaching.added_text import DividedText, with_new_text_first
+from gossamer.node.planning.teaching.facts import teaching_facts
+from gossamer.node.planning.teaching.token_counts import COUNTED_EXCERPTS, TokenCounts
 from gossamer.node.planning.text_checks import text_warnings
 from gossamer.node.runs.lineage import continued_rate, with_earlier, with_rate_in_force
 from gossamer.node.runs.past_runs import PastRun, has_model
@@ -37,8 +42,9 @@ from gossamer.node.runs.stored_run import StoredRun
 from gossamer.node.shared_data.pinning_pairs import with_pairs_checked_in
 from gossamer.training.data.loading.location import DataLocation
 from gossamer.training.data.parsing.columns import Columns
+from gossamer.training.models.pretrained import Pretrained
 from gossamer.training.spec import defaults
-from gossamer.training.spec.adapter_pretraining import with_tuning_steps
+from gossamer.training.spec.adapter_pretraining import USUAL_TOKENS, with_tuning_steps
 from gossamer.training.spec.earlier import EarlierSpec
 from gossamer.training.spec.models import HuggingFaceSpec
 from gossamer.training.spec.pretraining import is_pretraining
@@ -108,7 +114,7 @@ def plan_continued_run(
     else:
         spec, location = _with_new_data(earlier, to_share, request, config)
     model, context = find_local_model(past.spec, home.run_folder(past.id) / FOLDER), None
-    warnings = []
+    summary = None
     if model is not None:
         has_data = location.path and location.path.exists() and not isinstance(spec.data, StdlibDataSpec)
         summary = inspect_location(location) if has_data else None
@@ -117,22 +123,50 @@ def plan_continued_run(
         context = plan_context(spec, model.pretrained, summary, config, asked=request.usage.context)
         context.check()
         spec = with_context(spec, context.context)
-        warnings = text_warnings(spec, model.pretrained, summary)
+    warnings = text_warnings(spec, model.pretrained, summary) if model else []
+    teaches, added = is_pretraining(past.spec) and is_pretraining(spec), None
     if to_share:  # Which records are shared depends on the context.
         pretrained = model.pretrained if model else None
         spec = to_share.pinned_in(spec, location, inspect_location(location), pretrained, request.runs_folder)
-    length = plan_length(request.usage.apply(spec), request.length, location, model, config, doing=doing)
-    has_epochs_max = request.length.epochs is not None or (keeps_data and not request.length.is_given)
-    if not has_epochs_max:
+        if teaches and pretrained and (divided := _divided(home, past, spec, pretrained)):
+            spec, location, summary, added = divided.spec, divided.location, divided.first, divided.facts
+    length = plan_length(
+        request.usage.apply(spec), request.length, location, model, config, doing=doing, read_all=teaches
+    )
+    if added and added.new_bytes and length.epoch_tokens and not request.length.is_given:
+        length = _for_new_text(length, request)
+    elif request.length.epochs is None and (request.length.is_given or not keeps_data):
         length = length.with_usual_epochs_max()
     spec = length.spec
-    if is_pretraining(past.spec) and is_pretraining(spec):  # Fine-tunes keep their rate.
+    if teaches:  # Fine-tunes keep their rate.
         spec = replace(spec, optimizer=with_learning_rate(spec.optimizer, continued_rate(spec, trained)))
-    if (has_same_data or _shares_same_files(past.spec, spec)) and _has_same_sequences(past.spec, spec):
+    may_overlap = has_same_data or _shares_same_files(past.spec, spec) or (teaches and not spec.shared_data)
+    if may_overlap and _has_same_sequences(past.spec, spec):
         spec = with_reading_of(past, spec)
     spec = spec if keeps_data else with_pairs_checked_in(spec, location, home)
     spec = with_earlier(with_budget_after(past.spec, spec, request), trained)
-    return RunPlan(dataclasses.replace(length, spec=spec), context=context, warnings=warnings)
+    plan = RunPlan(dataclasses.replace(length, spec=spec), context=context, added=added, warnings=warnings)
+    if teaches and model and summary and spec.lora:
+        counts = TokenCounts.of(summary.lengths.excerpts(COUNTED_EXCERPTS), model.pretrained.open_tokenizer())
+        return dataclasses.replace(plan, teaching=teaching_facts(spec, model.pretrained, counts))
+    return plan
+
+
+def _divided(home: Home, past: PastRun, spec: RunSpec, pretrained: Pretrained) -> DividedText | None:
+    """Members download a data set on the hub as it is, so only the founder's files can be divided."""
+    earlier, shared = past.spec.shared_data, spec.shared_data
+    if not (earlier and shared) or earlier.name or shared.name or _shares_same_files(past.spec, spec):
+        return None
+    stored = stored_location(past.spec, home.run_folder(past.id))
+    return with_new_text_first(spec, past.spec, stored, pretrained, home.runs_folder) if stored else None
+
+
+def _for_new_text(length: Length, request: RunRequest) -> Length:
+    """Give the run the length and the patience that its new text would get in a first run."""
+    assert length.epoch_tokens
+    spec, tokens = length.spec, default_tokens(length.epoch_tokens, USUAL_TOKENS)
+    spec = replace(spec, train=replace(spec.train, patience=request.length.patience or UNSET))
+    return with_default_length(dataclasses.replace(length, spec=spec), tokens).with_extra_reading()
 
 
 def _plan_private(

@@ -1,7 +1,7 @@
 """Inspect the data named on a command line, to choose a run spec that can train on it.
 
-Only enough is read to detect the format and count a bounded number of documents. The node checks later
-whether there is enough data.
+All documents are counted, unless the data is large enough to be sampled. The node checks later whether there is
+enough data.
 """
 
 from __future__ import annotations
@@ -34,7 +34,6 @@ if TYPE_CHECKING:
     from gossamer.training.data.loading.user_data import UserData
     from gossamer.training.spec.run_spec import RunSpec
 
-COUNTED_MAX = 100_000
 SAMPLE_DOCUMENTS = 20
 """The size of the sample. A model must be able to encode at least one document in it."""
 
@@ -54,7 +53,7 @@ class DataSummary:
     is_sampled: bool = False
     """True if the counted documents are a sample of large data."""
     text_bytes: int = 0
-    """An estimate for large data. Otherwise it covers the documents that were counted."""
+    """An estimate for large data."""
     corpus: CorpusFacts | None = None
 
     @property
@@ -101,7 +100,7 @@ def _summarize(location: DataLocation, name: Path | None) -> DataSummary:
     from gossamer.node.planning.length_sample import LengthSample
     from gossamer.training.data.documents import DataError
     from gossamer.training.data.loading.user_data import UserData
-    from gossamer.training.data.read_report import ReadReport, printable_name
+    from gossamer.training.data.read_report import ReadProgress, ReadReport, printable_name
     from gossamer.training.data.shards.documents import is_sharded
 
     path = name or location.path
@@ -121,16 +120,13 @@ def _summarize(location: DataLocation, name: Path | None) -> DataSummary:
     _check_names(data := UserData(source, location, report))
     documents = data.documents(report)
     sample = tuple(islice(documents, SAMPLE_DOCUMENTS))
-    lengths = LengthSample()
-    for document in islice(chain(sample, documents), COUNTED_MAX + 1):
-        lengths.add(document)
+    lengths, progress = LengthSample(), ReadProgress("reading data")
+    for document in chain(sample, documents):
+        progress.add(lengths.add(document))
     count = lengths.count
     singular, plural = _singular_and_plural(sample[0])
-    number = f"more than {COUNTED_MAX:,}" if count > COUNTED_MAX else f"{count:,}"
-    amount = f"{number} {singular if count == 1 else plural}"
+    amount = f"{count:,} {singular if count == 1 else plural}"
     parts = [f"{amount} in {printable_name(path)}", *report.remarks()]
-    if count > COUNTED_MAX and len(parts) > 1:
-        parts.append("the rest was not counted")
     return DataSummary(
         source,
         "; ".join(parts),

@@ -31,7 +31,8 @@ from gossamer.node.planning.plan import ModelFacts
 from gossamer.node.planning.pretraining import PretrainingRules, adapter_pretraining, with_rank_in_memory
 from gossamer.node.planning.request import RunRequest
 from gossamer.node.planning.step_size import TOKENS_MIN, Sizing, assumed_tokens, measured_tokens
-from gossamer.node.planning.token_counts import TokenCounts
+from gossamer.node.planning.teaching.other_models import EXCERPTS, OtherModel, better_models
+from gossamer.node.planning.teaching.token_counts import COUNTED_EXCERPTS, TokenCounts
 from gossamer.training.data.documents import DataError, RefusedDocument
 from gossamer.training.inner.memory.memory_plan import FitError
 from gossamer.training.inner.rate_rules import tuning_rate
@@ -42,13 +43,10 @@ from gossamer.training.models.new_model_check import check_new_model
 from gossamer.training.models.pretrained import Pretrained
 from gossamer.training.spec import defaults
 from gossamer.training.spec.models import PARAMETERS_MAX, HuggingFaceSpec, LoraSpec
-from gossamer.training.spec.pretraining import Pretraining, is_large_text, pretraining_context
+from gossamer.training.spec.pretraining import Pretraining, pretraining_context
 from gossamer.training.spec.run_spec import RunSpec
 from gossamer.training.tokens.special_tokens import check_embedded
 from gossamer.training.tokens.tokenization import ModelEncoder
-
-COUNTED_EXCERPTS = 8192
-"""About a million tokens, which a tokenizer reads in a few seconds."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -66,6 +64,10 @@ class FineTune:
         work = workload_of(self.spec, self.model.pretrained.config)
         assert work is not None
         return work
+
+    def better_models(self, data: DataSummary) -> tuple[OtherModel, ...]:
+        excerpts, tokenizer = list(data.lengths.excerpts(EXCERPTS)), self.model.pretrained.open_tokenizer()
+        return better_models(excerpts, tokenizer, self.model.config_info.parameters)
 
     def check(self, data: DataSummary | None) -> None:
         """Raise GossamerError if the model cannot be trained on ``data``."""
@@ -128,9 +130,7 @@ def draft_fine_tune(
 ) -> FineTune:
     """Choose the context and the size of a step. No weights are downloaded. Raises GossamerError."""
     sizing = Sizing.of(request.sized_for, model.config_info.parameters, config)
-    has_new_adapters = request.lora and not (request.one_byte or model.adapter_lora)
-    is_large = _is_large_text(data, model, has_adapters=has_new_adapters)
-    if request.from_scratch or (is_large and (request.full or has_new_adapters)):
+    if request.from_scratch or (data and data.is_plain_text and not request.one_byte):
         return _draft_pretraining(request, model, data, sizing, config)
     spec_with = partial(_spec, request, model, data, sizing)
     default_context = partial(
@@ -191,14 +191,6 @@ def own_folder(request: RunRequest, model: ModelInfo) -> Path | None:
     return model.adapter_folder or (None if model.name else Path(request.model).expanduser())
 
 
-def _is_large_text(data: DataSummary | None, model: ModelInfo, *, has_adapters: bool = False) -> bool:
-    return (
-        data is not None
-        and data.is_plain_text
-        and is_large_text(data.text_bytes, model.config_info.parameters, has_adapters=has_adapters)
-    )
-
-
 def _draft_pretraining(
     request: RunRequest, model: ModelInfo, data: DataSummary | None, sizing: Sizing, config: NodeConfig
 ) -> FineTune:
@@ -214,7 +206,9 @@ def _draft_pretraining(
     )
     if counts and spec.lora:
         rules = adapter_pretraining(info, counts, for_gpus=sizing.for_gpus, rank=request.rank)
-        if not (request.rank or sizing.is_for_other_machines):
+        if model.adapter_lora:
+            rules = dataclasses.replace(rules, adapters=model.adapter_lora)
+        elif not (request.rank or sizing.is_for_other_machines):
             rules = with_rank_in_memory(rules, request.usage.apply(spec), model.pretrained, config)
     return FineTune(request.usage.apply(rules.applied_to(spec)), model, context, sizing, rules, counts)
 
@@ -263,9 +257,7 @@ def _check_readable(data: DataSummary, pretrained: Pretrained) -> None:
         raise refusals[0]
 
 
-def model_facts(
-    tune: FineTune, request: RunRequest, data: DataSummary | None, config: NodeConfig
-) -> ModelFacts:
+def model_facts(tune: FineTune, request: RunRequest, config: NodeConfig) -> ModelFacts:
     model, folder = tune.model, own_folder(request, tune.model)
     work = tune.work
     fell_back_to_cpu = not tune.sizing.for_gpus and request.sized_for is None
@@ -278,10 +270,8 @@ def model_facts(
         memory=_memory(tune, request, msgspec.structs.replace(config, base_path=folder)),
         gguf_obstacle=_gguf_obstacle(model.pretrained),
         unused_gpu=unused_gpu(config.device) if fell_back_to_cpu else None,
-        needs=member_needs(tune.spec, work, for_gpus=tune.sizing.for_gpus)
-        if request.asks_for_all_weights or tune.pretraining
-        else None,
-        has_large_text=_is_large_text(data, model),
+        needs=None if request.one_byte else member_needs(tune.spec, work, for_gpus=tune.sizing.for_gpus),
+        is_demanding=request.asks_for_all_weights or tune.pretraining is not None,
         shape=describe_shape(work) if request.size else None,
     )
 

@@ -7,6 +7,7 @@ import tempfile
 from collections.abc import Callable
 from dataclasses import dataclass, replace
 from pathlib import Path
+from typing import NamedTuple
 
 import msgspec
 from msgspec import UNSET
@@ -52,6 +53,12 @@ class Unknown(Failure, frozen=True, tag=True):
     """Why something could not be measured. That is an error only if the request depends on it."""
 
 
+class SourceReading(NamedTuple):
+    label: str
+    share: float
+    epochs: float
+
+
 @dataclass(frozen=True, slots=True)
 class Length:
     """A run's length in steps, epochs and time. What could not be measured is replaced by the reason."""
@@ -75,6 +82,20 @@ class Length:
     def tokens(self) -> int:
         """What all members read together."""
         return self.members * self._steps_taken * self.spec.step_tokens
+
+    @property
+    def epoch_tokens(self) -> float | None:
+        return self.tokens / self.epochs if self.epochs else None
+
+    @property
+    def mix(self) -> list[SourceReading]:
+        """How much is read of each source of a mixture."""
+        if not isinstance(epoch := self.epoch, Epoch) or not epoch.sources or self.epochs is None:
+            return []
+        return [
+            SourceReading(source.label or "", share, self.epochs * epoch.sequences * share / sequences)
+            for (source, share), sequences in zip(self.spec.shared_sources, epoch.sources, strict=True)
+        ]
 
     @property
     def epochs_max(self) -> float | None:

@@ -21,12 +21,14 @@ class LengthSample:
         self._longest, self._others = _Highest(), _Highest()
         self._random = random.Random(0)
 
-    def add(self, document: Document) -> None:
+    def add(self, document: Document) -> int:
+        """Return its size in bytes."""
         self.count += 1
         size = len(document_bytes(document))
         self.bytes += size
         for _, number, other_size, other in self._longest.add((size, self.count, size, document)):
             self._others.add((self._random.random(), number, other_size, other))
+        return size
 
     def weighted(self) -> list[tuple[Document, int]]:
         """Return the sampled documents, each with the number of documents that it stands for."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -28,10 +29,10 @@ from gossamer.node.planning.fine_tune import (
     own_folder,
 )
 from gossamer.node.planning.length import Doing, Length, find_local_model, plan_length
-from gossamer.node.planning.mixture import with_mixture
+from gossamer.node.planning.mixture import repetition_warnings, with_mixture
 from gossamer.node.planning.model_sizes import faster_model
 from gossamer.node.planning.plan import DataFacts, RunPlan
-from gossamer.node.planning.pretraining import fit_pretraining, teaching_facts
+from gossamer.node.planning.pretraining import fit_pretraining
 from gossamer.node.planning.private_run import (
     draft_private_run,
     not_records,
@@ -42,6 +43,7 @@ from gossamer.node.planning.request import STEPS_MAX, RunRequest, with_traffic_b
 from gossamer.node.planning.shared_data import DataToShare
 from gossamer.node.planning.shared_machine import check_room
 from gossamer.node.planning.step_time import LocalModel
+from gossamer.node.planning.teaching.facts import teaching_facts
 from gossamer.node.planning.text_checks import text_warnings
 from gossamer.node.shared_data.pinning_pairs import read_run_pairs, with_pairs
 from gossamer.training.data.loading.location import DataLocation
@@ -92,15 +94,20 @@ def _plan_job(request: RunRequest, config: NodeConfig, doing: Doing) -> RunPlan:
         if to_share and data:
             spec = to_share.pinned_in(tune.spec, location, data, tune.model.pretrained, request.runs_folder)
             tune = replace(tune, spec=spec)
+        mixed: tuple[DataSummary, ...] = ()
         if request.mix.paths:
-            spec, location = with_mixture(tune.spec, tune.model.pretrained, location, request, config)
+            spec, location, mixed = with_mixture(tune.spec, tune.model.pretrained, location, request, config)
             tune = replace(tune, spec=spec)
         if pairs:
             home = Home.at(request.home_folder) if request.home_folder else None
             tune = replace(tune, spec=with_pairs(tune.spec, pairs, location, home))
         plan_model = _plan_pretraining if tune.pretraining else _plan_fine_tune
         plan = plan_model(tune, request, location, data, config, doing)
-        plan = replace(plan, warnings=text_warnings(plan.spec, tune.model.pretrained, data))
+        warnings = [*text_warnings(plan.spec, tune.model.pretrained, data), *repetition_warnings(plan.length)]
+        plan = replace(plan, warnings=warnings)
+        if tune.counts and data:
+            facts = teaching_facts(plan.spec, tune.model.pretrained, tune.counts, mixed)
+            plan = replace(plan, teaching=replace(facts, better_models=tune.better_models(data)))
     return replace(plan, data=DataFacts(data.source, data.description, data.corpus) if data else None)
 
 
@@ -144,7 +151,7 @@ def _plan_fine_tune(
     config: NodeConfig,
     doing: Doing,
 ) -> RunPlan:
-    spec, model = tune.spec, model_facts(tune, request, data, config)
+    spec, model = tune.spec, model_facts(tune, request, config)
     local_model = find_local_model(spec, model.folder)
     measure = partial(plan_length, spec, request.length, location, local_model, config, doing=doing)
     if request.length.is_given or data is None:
@@ -169,7 +176,9 @@ def _plan_pretraining(
     doing: Doing,
 ) -> RunPlan:
     assert tune.pretraining is not None
-    asked, fit = request.length, partial(fit_pretraining, tune.pretraining, request.length)
+    asked = request.length
+    text_tokens = data.text_bytes / tune.counts.bytes_per_token if data and tune.counts else math.inf
+    fit = partial(fit_pretraining, tune.pretraining, asked, text_tokens=text_tokens)
     local_model: LocalModel | None = LocalModel(
         tune.model.pretrained, None
     )  # Random weights take as long as any.
@@ -187,11 +196,8 @@ def _plan_pretraining(
         and not (asked.is_given or tune.sizing.is_for_other_machines)
     ):
         faster = faster_model(tune.spec, tune.work, length.duration_s, config)
-    model = model_facts(tune, request, data, config)
-    teaching = teaching_facts(tune.spec, tune.model.pretrained, tune.counts) if tune.counts else None
-    return RunPlan(
-        length, context=tune.context, model=model, sizing=tune.sizing, faster=faster, teaching=teaching
-    )
+    model = model_facts(tune, request, config)
+    return RunPlan(length, context=tune.context, model=model, sizing=tune.sizing, faster=faster)
 
 
 def _plan_classifier(request: RunRequest, path: Path, config: NodeConfig, doing: Doing) -> RunPlan:

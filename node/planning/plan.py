@@ -12,6 +12,8 @@ from gossamer.node.planning.context import ContextPlan
 from gossamer.node.planning.length import Length
 from gossamer.node.planning.model_sizes import FasterModel
 from gossamer.node.planning.step_size import Sizing
+from gossamer.node.planning.teaching.added_text import AddedText
+from gossamer.node.planning.teaching.facts import TeachingFacts
 from gossamer.node.planning.text_checks import PlanWarning
 from gossamer.training.data.corpus_check import CorpusFacts
 from gossamer.training.devices.unused_gpu import UnusedGpu
@@ -36,9 +38,9 @@ class ModelFacts:
     unused_gpu: UnusedGpu | None
     """A GPU that would have changed the plan if it worked."""
     needs: MemberNeeds | None
-    """Set for pretraining, and if all weights were asked for."""
-    has_large_text: bool
-    """True if there is more plain text than a fine-tune can absorb."""
+    """None in one-byte mode."""
+    is_demanding: bool
+    """True for pretraining and teaching, and if all weights were asked for. The plan then states the ``needs``."""
     shape: str | None = None
     """Describes the architecture that was chosen for ``--size``."""
 
@@ -48,16 +50,6 @@ class DataFacts:
     source: str
     description: str
     corpus: CorpusFacts | None = None
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class TeachingFacts:
-    """About a run that continues the pretraining of a model."""
-
-    bytes_per_token: float
-    row_share: float
-    """The share of the text's tokens that ``model.lora.train_rows`` covers."""
-    has_chat_template: bool
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -82,6 +74,8 @@ class RunPlan:
     faster: FasterModel | None = None
     """A suggestion for a run from scratch that would take very long."""
     teaching: TeachingFacts | None = None
+    added: AddedText | None = None
+    """Set if a continued run shares a text that has parts of the earlier run's."""
     privacy: PrivacyFacts | None = None
     warnings: list[PlanWarning] = field(default_factory=list)
 

@@ -2,18 +2,17 @@
 
 from __future__ import annotations
 
-import contextlib
 import math
 from dataclasses import replace
 from typing import TypeAlias
 
+from msgspec import structs
+
 from gossamer.node.base.execution_plan import memory_hardship
 from gossamer.node.home.config import SMALL_DATA_EPOCHS, NodeConfig
-from gossamer.node.planning.epoch import Epoch
 from gossamer.node.planning.length import Length
-from gossamer.node.planning.plan import TeachingFacts
 from gossamer.node.planning.request import LengthRequest
-from gossamer.node.planning.token_counts import TokenCounts
+from gossamer.node.planning.teaching.token_counts import TokenCounts
 from gossamer.training.inner.workload import workload_of
 from gossamer.training.models.adapters import token_deltas
 from gossamer.training.models.huggingface import ModelInfo
@@ -22,9 +21,11 @@ from gossamer.training.spec.adapter_pretraining import RANKS, AdapterPretraining
 from gossamer.training.spec.models import LoraSpec
 from gossamer.training.spec.pretraining import Pretraining
 from gossamer.training.spec.run_spec import RunSpec
-from gossamer.training.tokens.tokenization import ModelEncoder
 
 PretrainingRules: TypeAlias = Pretraining | AdapterPretraining
+
+PATIENCE_EPOCHS = 0.1
+"""A rise of the held-out loss ends a run if it lasts this long, and longer than the warm-up can explain."""
 
 
 def adapter_pretraining(
@@ -57,31 +58,35 @@ def with_rank_in_memory(
     return replace(rules, rank_max=min(reversed(RANKS), key=hardship))
 
 
-def teaching_facts(spec: RunSpec, pretrained: Pretrained, counts: TokenCounts) -> TeachingFacts:
-    with contextlib.closing(ModelEncoder(pretrained)) as encoder:
-        has_chat_template = encoder.template.is_own
-    return TeachingFacts(
-        bytes_per_token=counts.bytes_per_token,
-        row_share=counts.share_of(spec.lora.row_ids if spec.lora else ()),
-        has_chat_template=has_chat_template,
-    )
+def fit_pretraining(
+    rules: PretrainingRules, asked: LengthRequest, length: Length, *, text_tokens: float = math.inf
+) -> Length:
+    """``length`` has what was ``asked`` for. With a given number of steps, they have their default size.
 
-
-def fit_pretraining(rules: PretrainingRules, asked: LengthRequest, length: Length) -> Length:
-    """``length`` has what was ``asked`` for. With a given number of steps, they have their default size."""
-    tokens = length.tokens if asked.epochs or asked.time_s else _default_tokens(rules, length)
+    ``text_tokens`` stands in for an epoch that could not be measured.
+    """
+    usual = default_tokens(length.epoch_tokens or text_tokens, rules.usual_tokens)
+    tokens = length.tokens if asked.epochs or asked.time_s else usual
     sized = replace(length, spec=rules.sized(length.spec, tokens))
     if asked.steps:
         return sized.with_steps(asked.steps)
-    if asked.time_s or not isinstance(length.epoch, Epoch):
+    if asked.time_s or not length.epoch_tokens:
         return sized.with_steps(math.ceil(tokens / (sized.members * sized.spec.step_tokens)))
-    return sized.with_epochs(asked.epochs or float(f"{tokens / _epoch_tokens(length):.3g}"))
+    if asked.epochs:
+        return sized.with_epochs(asked.epochs)
+    return with_default_length(sized, tokens)
 
 
-def _default_tokens(rules: PretrainingRules, length: Length) -> float:
-    epochs_max = SMALL_DATA_EPOCHS if length.spec.is_from_scratch else 1.0
-    return min(rules.usual_tokens, epochs_max * _epoch_tokens(length))
+def default_tokens(epoch_tokens: float, usual_tokens: int) -> float:
+    return min(usual_tokens, SMALL_DATA_EPOCHS * epoch_tokens)
 
 
-def _epoch_tokens(length: Length) -> float:
-    return length.tokens / length.epochs if length.epochs else math.inf
+def with_default_length(length: Length, tokens: float) -> Length:
+    """A pretrained model that repeats its text does so only as long as the held-out loss falls."""
+    assert length.epoch_tokens
+    length = length.with_epochs(epochs := float(f"{tokens / length.epoch_tokens:.3g}"))
+    spec = length.spec
+    if epochs <= 1 or spec.is_from_scratch or spec.train.patience or not length.held_out_bytes:
+        return length
+    patience = max(length.steps_for_epochs(PATIENCE_EPOCHS), 2 * spec.optimizer.warmup_steps)
+    return replace(length, spec=structs.replace(spec, train=structs.replace(spec.train, patience=patience)))

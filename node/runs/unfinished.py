@@ -42,7 +42,7 @@ def continue_reading(reader: SharedReader, spec: RunSpec, home: Home) -> None:
         return
     for run in reversed(spec.train.continues):
         if state := last_reading(home, bytes.fromhex(run)):
-            reader.resume(msgspec.structs.replace(state, read=0))
+            reader.take_over(state)
             return
 
 

@@ -54,7 +54,7 @@ The same, but at most {defaults.TUNING_STEPS}, and fewer for larger models |
 Long records [raise the context](DATA.md#long-records), and with it the tokens per step. `--public` sets
 `merge.replicas = 2`, `merge.newcomers = "earned"` and, for 2 bits, `outer.rate = {defaults.REPLICATED_NF2_RATE}`. It
 selects AdamW for adapters. [Pretraining](PRETRAINING.md#defaults) and
-[much plain text](TEACHING.md#the-plan) have their own values.
+[plain text](TEACHING.md#the-plan) have their own values.
 """
 MODELS: dict[str, Table] = {
     "LoRA": {"kind": "huggingface", "lora": {}},

@@ -24,6 +24,6 @@ def test_a_cut_model_has_the_same_logits_for_the_tokens_that_it_keeps(tmp_path):
 
 
 def test_the_swarms_merge_the_plan_for_an_8b_model():
-    spec, swarm = swarms.teaching_spec(), swarms.swarm_of(4)
+    spec, swarm = swarms.teaching_spec(), swarms.swarm_of([swarms.Member()] * 4)
     assert (swarm.millions, spec.model_shards, spec.sends_signs) == (416, 4, True)
     assert swarm.alone_s / spec.train.steps == pytest.approx(13.6, abs=0.05)

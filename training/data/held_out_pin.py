@@ -16,8 +16,10 @@ from gossamer.training.data.files.notes import read_note, write_note
 from gossamer.training.data.loading.location import DataLocation
 from gossamer.training.data.loading.user_data import UserData
 from gossamer.training.data.read_report import ReadProgress, ReadReport
-from gossamer.training.data.shards.documents import ShardedData, Shards, Source
+from gossamer.training.data.shards.documents import ShardedData, Shards, Source, is_sharded
+from gossamer.training.data.shards.sample import open_outside_run
 from gossamer.training.data.splits.held_out import (
+    PASSAGE_CHARACTERS_MAX,
     PASSAGE_CHARACTERS_MIN,
     HeldKeys,
     HeldOutSize,
@@ -91,12 +93,28 @@ def with_pinned_held_out(source: Source, location: DataLocation) -> DataLocation
     if pin and (pinned := _holding_out(pin, source, location)):
         _store(location, pin)
         return pinned
+    _store(location, _split_whole(data, content))
+    return location
+
+
+def _split_whole(data: UserData, content: bytes) -> HeldOutPin:
     split = data.split(ReadReport())
     numbered = split.passages(data.documents(ReadReport()))
     held = [each for number, each in numbered if split.held_out[number] and number < split.validation_start]
     pin = HeldOutPin.of(content, split.whole_max, held)
-    _store(location, structs.replace(pin, overlap=split.overlap, withheld=split.withheld))
-    return location
+    return structs.replace(pin, overlap=split.overlap, withheld=split.withheld)
+
+
+def held_out_passages(source: Source, location: DataLocation, *, is_mixed: bool) -> HeldOutPin:
+    """Return what a run with a tokenizer holds out of files that cannot change. Raises GossamerError."""
+    data = UserData(source, location, ReadReport())
+    readers = [reader for split, reader in data.readers() if split == "validation"]
+    if validation := [each for reader in readers for each in reader.documents(ReadReport(), required=False)]:
+        return HeldOutPin.of(b"", PASSAGE_CHARACTERS_MAX, passages_of(validation, PASSAGE_CHARACTERS_MAX))
+    if is_mixed or is_sharded(source, location, is_tokenized=True):
+        with open_outside_run(source, location, ReadReport()) as shards:
+            return held_out_of(shards)
+    return _split_whole(data, b"")
 
 
 def _holding_out(pin: HeldOutPin, source: Source, location: DataLocation) -> DataLocation | None:

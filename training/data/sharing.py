@@ -207,6 +207,10 @@ class SharedReader:
             )
         self.restore(state)
 
+    def take_over(self, state: ReadingState) -> None:
+        """Begin a continued run where the earlier one ended."""
+        self.resume(msgspec.structs.replace(state, read=0))
+
     def restore(self, state: ReadingState) -> None:
         """Continue from ``state``, unless it belongs to other data or precedes a rewind."""
         if (

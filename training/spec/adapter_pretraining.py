@@ -1,4 +1,4 @@
-"""The rank, the trained rows and the step size of runs that teach adapters a language or a field from much plain text.
+"""The rank, the trained rows and the step size of runs that teach adapters a language or a field from plain text.
 
 They depend on the model and the data, so they are written into the spec. docs/TEACHING.md gives the reasons.
 """
@@ -24,7 +24,7 @@ from gossamer.training.spec.run_spec import RunSpec
 from gossamer.training.spec.token_rows import ROWS_MAX, pack_rows
 
 USUAL_TOKENS = 10**9
-"""The default length, unless an epoch is shorter. One RTX 4090 takes five days for it with an 8B model."""
+"""The default length, unless four epochs are shorter. One RTX 4090 takes five days for it with an 8B model."""
 
 RANKS = (16, 32, 64, 128)
 """From the rank of a fine-tune to that for USUAL_TOKENS. An eighth of the text halves the rank."""
@@ -53,6 +53,8 @@ class AdapterPretraining:
     """The user's choice."""
     rank_max: int = RANKS[-1]
     """What the founder's memory allows."""
+    adapters: LoraSpec | None = None
+    """Those that the run starts from, which keep their rank and their rows."""
 
     @property
     def usual_tokens(self) -> int:
@@ -65,34 +67,33 @@ class AdapterPretraining:
 
     def sized(self, spec: RunSpec, tokens: float) -> RunSpec:
         """Return ``spec`` with the adapters and the step size for a run of ``tokens``. Its steps stay as they are."""
-        rank = self.rank or self._rank_for(tokens)
+        lora = self.adapters or self._adapters(self.rank or self._rank_for(tokens))
         outer, rate = fine_tuning_outer(), ADAPTERS_RATE
-        if self.for_gpus and self._values(rank) >= SHARDED_VALUES_MIN:
+        if self.for_gpus and self._values(lora) >= SHARDED_VALUES_MIN:
             outer, rate = replace(outer, wire="sign", shards=SHARDS), SHARDED_RATE
         assert isinstance(spec.model, HuggingFaceSpec)
         spec = replace(
             spec,
-            model=replace(spec.model, lora=self._adapters(rank)),
+            model=replace(spec.model, lora=lora),
             optimizer=replace(spec.optimizer, learning_rate=rate),
             outer=outer,
         )
         return with_step_size(spec, self._step_tokens(tokens), tokens)
 
     def _adapters(self, rank: int) -> LoraSpec:
-        rows = self._rows(rank)
+        rows = self.frequent_ids[: min(ROWS_PER_RANK * rank, ROWS_MAX)]
         return replace(adapters_of_rank(rank), train_rows=pack_rows(rows) if rows else UNSET)
 
     def _rank_for(self, tokens: float) -> int:
         for_text = _nearest_power_of_two(RANKS[-1] * math.cbrt(tokens / USUAL_TOKENS))
         most = min(for_text, self.width // WIDTH_PER_RANK, self.rank_max)
-        allowed = (rank for rank in RANKS if rank <= most and self._values(rank) <= VALUES_MAX)
+        allowed = (
+            rank for rank in RANKS if rank <= most and self._values(self._adapters(rank)) <= VALUES_MAX
+        )
         return max(allowed, default=RANKS[0])
 
-    def _rows(self, rank: int) -> tuple[int, ...]:
-        return self.frequent_ids[: min(ROWS_PER_RANK * rank, ROWS_MAX)]
-
-    def _values(self, rank: int) -> int:
-        return rank * self.values_per_rank + len(self._rows(rank)) * self.values_per_row
+    def _values(self, lora: LoraSpec) -> int:
+        return lora.rank * self.values_per_rank + len(lora.row_ids) * self.values_per_row
 
     def _step_tokens(self, tokens: float) -> int:
         """A run has about as many steps as a step has tokens."""

@@ -121,7 +121,7 @@ class LoraSpec(Section, frozen=True):
     from_adapter: Literal[True] | UnsetType = UNSET
     """The run starts from the peft adapters that its founder passes as `--base DIRECTORY`. `train new` sets it."""
     train_rows: str | UnsetType = UNSET
-    """A packed set of further tokens whose embeddings and rows of the output head are trained. For much plain text, the
+    """A packed set of further tokens whose embeddings and rows of the output head are trained. For plain text, the
     plan fills in its most frequent tokens. Remove the key to keep them frozen.
     """
 

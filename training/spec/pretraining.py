@@ -1,4 +1,4 @@
-"""The step size, the optimizer and the length of runs that train all weights on much plain text.
+"""The step size, the optimizer and the length of runs that train all weights on plain text.
 
 They depend on the model and the data, so they are written into the spec. docs/PRETRAINING.md lists their sources.
 """
@@ -40,16 +40,6 @@ SHARDS = 4
 """More would gain little, and each merge has its round trips and its record."""
 SHARDED_VALUES_MIN = 1 << 25
 """From this size, sending a shard at 20 Mbit/s takes longer than a merge's round trips and a GPU's step."""
-
-LARGE_TEXT_BYTES, LARGE_TEXT_BYTES_PER_PARAMETER = 40_000_000, 40
-"""About 10 million tokens, or 10 per parameter. Training a pretrained model on less is a fine-tune."""
-ADAPTERS_LARGE_TEXT_BYTES = 10_000_000
-"""Adapters forget less, so they can afford the plan for pretraining sooner."""
-
-
-def is_large_text(text_bytes: int, parameters: int, *, has_adapters: bool = False) -> bool:
-    least = ADAPTERS_LARGE_TEXT_BYTES if has_adapters else LARGE_TEXT_BYTES
-    return text_bytes >= min(least, LARGE_TEXT_BYTES_PER_PARAMETER * parameters)
 
 
 def is_pretraining(spec: RunSpec) -> bool:

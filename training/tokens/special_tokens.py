@@ -56,6 +56,8 @@ def with_untrained_tokens(spec: RunSpec, pretrained: Pretrained, folder: Path) -
         return spec
     with closing(ModelEncoder(pretrained)) as encoder:
         found = _untrained(spec, encoder, EmbeddingRows(pretrained.config, pretrained.weights_in(folder)))
+        in_rows = set(model.lora.row_ids)
+        found = [token for token in found if encoder.tokenizer.token_to_id(token) not in in_rows]
     tokens = tuple(dict.fromkeys([*(model.lora.train_tokens or ()), *found]))[:TRAIN_TOKENS_MAX]
     return replace(spec, model=replace(model, lora=replace(model.lora, train_tokens=tokens or UNSET)))
 

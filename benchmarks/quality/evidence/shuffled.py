@@ -22,7 +22,7 @@ from benchmarks.quality.language.job import Job
 from benchmarks.quality.language.texts import corpus
 from gossamer.node.history.run_history import RunHistory
 from gossamer.node.home.folder import Home
-from gossamer.node.planning.token_counts import TokenCounts
+from gossamer.node.planning.teaching.token_counts import TokenCounts
 from gossamer.node.result.comparison import compare, compare_bits
 from gossamer.node.result.report import run_result
 from gossamer.node.runs.pair_files import intact_pairs_file

@@ -20,7 +20,7 @@ from benchmarks.quality.worth.fast_decoder import use_fast_decoder
 from gossamer.node.base.base import spec_based_on
 from gossamer.node.planning.length import with_warmup_for
 from gossamer.node.planning.pretraining import adapter_pretraining
-from gossamer.node.planning.token_counts import TokenCounts
+from gossamer.node.planning.teaching.token_counts import TokenCounts
 from gossamer.training.data.batches.windows import Batch
 from gossamer.training.data.loading.location import DataLocation
 from gossamer.training.inner.language_task import LanguageTask
@@ -40,11 +40,14 @@ EVALUATED_TOKENS = 1024
 
 
 class HeldOutTask(LanguageTask):
-    """Evaluates on the held-out text of ``language``, whatever it trains on."""
+    """Evaluates on the held-out text of ``language``, whatever it trains on, or else on the run's own."""
 
-    language: str
+    language: str | None = None
 
     def held_out(self, bytes_max: int | None) -> Iterator[Batch]:
+        if self.language is None:
+            yield from super().held_out(bytes_max)
+            return
         context = self.spec.context
         ids = torch.tensor(self._tokenizer.encode("".join(corpus(self.language).held_out)).ids)
         windows = ids.unfold(0, context + 1, context)
@@ -68,7 +71,7 @@ class Job:
         return huggingface.inspect_config(Pretrained.read(self.folder).config, self.context)
 
     def fine_tune(self, rank: int) -> RunSpec:
-        """Return the plan that small data gets, whatever the size of this data."""
+        """Return the plan that conversations get."""
         return self.with_length(self._draft(defaults.adapters_of_rank(rank)))
 
     def adapters(self, rank: int) -> RunSpec:
@@ -90,7 +93,12 @@ class Job:
         return replace(spec, data=replace(spec.data, held_out_share=0.0))
 
     def task(self, spec: RunSpec, general_share: float = 0.0) -> HeldOutTask:
-        data = DataLocation(file_of(self._documents(general_share)), cache=FOLDER / "tokens")
+        task = self.task_on(spec, self._documents(general_share))
+        task.language = self.language
+        return task
+
+    def task_on(self, spec: RunSpec, documents: Sequence[str]) -> HeldOutTask:
+        data = DataLocation(file_of(documents), cache=FOLDER / "tokens")
         task = HeldOutTask(
             spec,
             Pretrained.read(self.folder),
@@ -100,7 +108,6 @@ class Job:
             device=torch.device("cpu"),
             folder=self.folder,
         )
-        task.language = self.language
         model: Any = task.model
         if model.config.model_type == "gpt_neox":
             use_fast_decoder(model)

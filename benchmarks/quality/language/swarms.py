@@ -10,7 +10,8 @@ Results are stored by their specs, so an interrupted run resumes. After changing
 from __future__ import annotations
 
 import argparse
-from collections.abc import Sequence
+import math
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -49,13 +50,13 @@ LENGTHS = (0.35, 0.6, 1.0, 1.5, 2.25)
 
 
 class TeachingSwarm(Swarm):
-    def teaching_spec(self) -> RunSpec:
+    def real_spec(self) -> RunSpec:
         return teaching_spec()
 
 
-def swarm_of(members: int) -> Swarm:
+def swarm_of(members: Sequence[Member]) -> Swarm:
     millions = round(workload_for(REAL_MODEL, teaching_spec()).trained / 1e6)
-    return TeachingSwarm((Member(),) * members, millions=millions, alone_s=ALONE_S)
+    return TeachingSwarm(tuple(members), millions=millions, alone_s=ALONE_S)
 
 
 def small_job() -> Job:
@@ -82,14 +83,17 @@ class Alone:
     batch: int
     rate: float
 
-    def loss(self, trials: Trials, seed: int) -> float:
+    def spec(self, seed: int) -> RunSpec:
         spec = small_spec(seed)
         changes = [
             f"train.steps={round(self.length * spec.train.steps / self.batch)}",
             f"train.batch={self.batch}",
             f"optimizer.warmup_steps={max(10, spec.optimizer.warmup_steps // self.batch)}",
         ]
-        spec = with_learning_rate(with_overrides(spec, changes), self.rate * ADAPTERS_RATE)
+        return with_learning_rate(with_overrides(spec, changes), self.rate * ADAPTERS_RATE)
+
+    def loss(self, trials: Trials, seed: int) -> float:
+        spec = self.spec(seed)
 
         def run() -> Outcome:
             trainer = small_job().trainer(spec)
@@ -97,26 +101,29 @@ class Alone:
             return Outcome(loss=trainer.evaluate())
 
         return trials.outcome(
-            _key(spec.model, spec.optimizer, spec.train, seed), f"{self}, seed {seed}", run
+            trial_key(spec.model, spec.optimizer, spec.train, seed), f"{self}, seed {seed}", run
         ).loss
 
 
-def tuned_machine(trials: Trials) -> Alone:
+def tuned(loss_of: Callable[[Alone], float], first: Alone) -> Alone:
     """Double and halve the batch, and then the rate, until that no longer helps."""
-    batch = 2 ** descend(lambda power: Alone(1.0, 2**power, 1.0).loss(trials, TUNING_SEED), 4, range(8))
-    rate = 2.0 ** descend(
-        lambda power: Alone(1.0, batch, 2.0**power).loss(trials, TUNING_SEED), 0, range(-4, 5)
-    )
-    return Alone(1.0, batch, rate)
+    length, batch_power, rate_power = first.length, first.batch.bit_length() - 1, round(math.log2(first.rate))
+    batch = 2 ** descend(lambda power: loss_of(Alone(length, 2**power, first.rate)), batch_power, range(8))
+    rate = 2.0 ** descend(lambda power: loss_of(Alone(length, batch, 2.0**power)), rate_power, range(-4, 5))
+    return Alone(length, batch, rate)
 
 
-def curve_around(loss: float, tuned: Alone, trials: Trials, seed: int) -> dict[float, float]:
-    """Return the single machine's loss by its time, from the default length to the other side of ``loss``."""
-    curve = {ALONE_S: tuned.loss(trials, seed)}
-    is_ahead = curve[ALONE_S] < loss
-    others = [length for length in LENGTHS if length != 1 and (length < 1) == is_ahead]
+def tuned_machine(trials: Trials) -> Alone:
+    return tuned(lambda each: each.loss(trials, TUNING_SEED), Alone(1.0, 16, 1.0))
+
+
+def curve_around(loss: float, machine: Alone, trials: Trials, seed: int) -> dict[float, float]:
+    """Return the loss of ``machine`` by its time, from its own length to the other side of ``loss``."""
+    own_loss = machine.loss(trials, seed)
+    curve, is_ahead = {machine.length * ALONE_S: own_loss}, own_loss < loss
+    others = [machine.length * each for each in LENGTHS if each != 1 and (each < 1) == is_ahead]
     for length in sorted(others, reverse=is_ahead):
-        curve[length * ALONE_S] = Alone(length, tuned.batch, tuned.rate).loss(trials, seed)
+        curve[length * ALONE_S] = Alone(length, machine.batch, machine.rate).loss(trials, seed)
         if (curve[length * ALONE_S] < loss) != is_ahead:
             break
     return curve
@@ -127,12 +134,14 @@ def replay(swarm: Swarm, cycle: Cycle, spec: RunSpec) -> Outcome:
 
 
 def swarm_outcome(members: int, spec: RunSpec, file: Path, description: str) -> tuple[Cycle, Outcome]:
-    swarm = swarm_of(members)
+    swarm = swarm_of([Member()] * members)
     cycle = stored_cycle(swarm, teaching_spec())
-    return cycle, Trials(file).outcome(_key(spec, cycle), description, lambda: replay(swarm, cycle, spec))
+    return cycle, Trials(file).outcome(
+        trial_key(spec, cycle), description, lambda: replay(swarm, cycle, spec)
+    )
 
 
-def _key(*conditions: object) -> str:
+def trial_key(*conditions: object) -> str:
     return blake3(repr(conditions).encode()).hexdigest()
 
 

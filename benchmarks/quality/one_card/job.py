@@ -57,7 +57,7 @@ class CardJob:
     device: str = field(repr=False)
 
     def swarm(self, members: int) -> Swarm:
-        return Swarm((Member(),) * members) if self.size else swarm_of(members)
+        return Swarm((Member(),) * members) if self.size else swarm_of([Member()] * members)
 
     def spec(self, seed: int) -> RunSpec:
         return replace(self._spec, seed=seed)
@@ -96,9 +96,7 @@ class CardJob:
         )
         plan = plan_run(request, self._config, lambda _: None)
         if not is_pretraining(plan.spec):
-            raise GossamerError(
-                "this data would get the plan of a fine-tune", fix="pass 10 MB of plain text or more"
-            )
+            raise GossamerError("this data would get the plan of a fine-tune", fix="pass plain text")
         return plan
 
     @cached_property

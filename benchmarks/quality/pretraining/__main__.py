@@ -1,6 +1,6 @@
 """Measure how many machines a swarm is worth in pretraining.
 
-    python -m benchmarks.quality.pretraining [--rows NAME ...] [--seeds N ...] [--rate X] [--set KEY=VALUE ...]
+    python -m benchmarks.quality.pretraining [--rows NAME ...] [--seeds N ...] [--batch N] [--rate X] [--tune]
 
 Production nodes merge at real size for a few rotations. A replay then trains a tiny model at the measured times,
 with the real model's number of steps. Results are stored by their specs, so an interrupted run resumes.
@@ -30,6 +30,10 @@ def main(argv: Sequence[str] | None = None) -> None:
     parser.add_argument(
         "--rate", type=float, help="the swarm's learning rate, relative to the planner's rule"
     )
+    parser.add_argument("--batch", type=int, help="a member's batch, relative to the planner's rule")
+    parser.add_argument(
+        "--tune", action="store_true", help="search for the swarm's batch and rate, on the tuning seed"
+    )
     parser.add_argument(
         "--set", nargs="+", default=[], metavar="KEY=VALUE", help="spec keys to change, as TOML"
     )
@@ -43,7 +47,11 @@ def main(argv: Sequence[str] | None = None) -> None:
     report = Report(arguments.kept, arguments.seeds)
     rows = {}
     for name in arguments.rows:
-        row = replace(ROWS[name], changes=tuple(arguments.set), rate=arguments.rate or ROWS[name].rate)
+        row = replace(ROWS[name], changes=tuple(arguments.set))
+        row = replace(row, batch=arguments.batch or row.batch, rate=arguments.rate or row.rate)
+        if arguments.tune:
+            row = row.tuned(name, arguments.kept)
+            print(f"{name}: batch {row.batch}, rate {row.rate:g}")
         rows[name] = row
         report.add_swarm(name, row)
         if arguments.data_parallel:

@@ -7,6 +7,7 @@ these until that no longer helps.
 from __future__ import annotations
 
 import math
+from collections.abc import Callable
 from dataclasses import dataclass, replace
 
 from blake3 import blake3
@@ -24,6 +25,16 @@ RATE_POWERS = range(-6, 7)
 BATCH_POWERS = range(8)
 CURVE_SHARES = tuple(point / 16 for point in range(1, 17))
 """The shares of a run after which the loss is measured."""
+
+
+def best_batch_and_rate(
+    loss_at: Callable[[float, float], float], batch: float, rate: float
+) -> tuple[float, float]:
+    """Double and halve the rate and the batch in turn, until that no longer helps."""
+    best_rate = rate * 2 ** descend(lambda power: loss_at(batch, rate * 2**power), 0, RATE_POWERS)
+    start = round(math.log2(batch))
+    best_batch = 2.0 ** descend(lambda power: loss_at(2.0**power, best_rate), start, BATCH_POWERS)
+    return (batch, best_rate) if best_batch == batch else best_batch_and_rate(loss_at, best_batch, best_rate)
 
 
 @dataclass(frozen=True, slots=True)
@@ -67,8 +78,7 @@ class Baseline:
         return candidates[descend(lambda power: candidates[power].loss(trials), 0, RATE_POWERS)]
 
     def with_best_rate_and_batch(self, trials: Trials) -> Baseline:
-        tuned = self.with_best_rate(trials)
-        candidates = {power: replace(tuned, batch=2.0**power) for power in BATCH_POWERS}
-        start = round(math.log2(self.batch))
-        best = candidates[descend(lambda power: candidates[power].loss(trials), start, BATCH_POWERS)]
-        return best if best == tuned else best.with_best_rate_and_batch(trials)
+        batch, rate = best_batch_and_rate(
+            lambda batch, rate: replace(self, batch=batch, rate=rate).loss(trials), self.batch, self.rate
+        )
+        return replace(self, batch=batch, rate=rate)

@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import sys
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 
 from blake3 import blake3
 
 from benchmarks.merge.stand_in import MBIT
+from benchmarks.quality.pretraining.baselines import TUNING_SEED, Baseline, best_batch_and_rate
 from benchmarks.quality.pretraining.jobs import Job, TinyJob
 from benchmarks.quality.pretraining.replay import Replay
 from benchmarks.quality.pretraining.swarms import ALONE_S, Member, Swarm
@@ -76,24 +77,38 @@ class Row:
     """True if the cycle is measured with the job's own steps, to compare the replay with whole nodes."""
     on_nodes: bool = False
     """True if whole nodes train the tiny model instead."""
+    batch: int = field(default=1, repr=False)
+    """A multiple of the job's batch. Stored results identify it by the spec."""
 
     @property
     def alone_s(self) -> float:
         return self.swarm.alone_s / self.shortened
 
     def spec(self, seed: int) -> RunSpec:
-        spec = with_overrides(self.swarm.with_real_merges(self.job.spec(seed)), self.changes)
+        member = self.job.spec(seed) if self.batch == 1 else Baseline(self.job, batch=self.batch).spec(seed)
+        spec = with_overrides(self.swarm.with_real_merges(member), self.changes)
         return with_learning_rate(spec, self.rate * spec.optimizer.learning_rate)
 
     def cycle(self) -> Cycle:
         spec = self.swarm.real_spec()
         if self.times_own_steps:
             spec = with_shared_data(self.spec(0), spec.shared_data)  # The stand-in has data for one epoch.
-        return stored_cycle(self.swarm, spec)
+        return stored_cycle(self.swarm, spec).stretched(self.batch)
+
+    def tuned(self, name: str, file: Path) -> Row:
+        """Return the row with the batch and the rate that the single machine's search finds for it."""
+
+        def loss_at(batch: float, rate: float) -> float:
+            return replace(self, batch=round(batch), rate=rate).outcome(name, TUNING_SEED, file).loss
+
+        batch, rate = best_batch_and_rate(loss_at, self.batch, self.rate)
+        return replace(self, batch=round(batch), rate=rate)
 
     def outcome(self, name: str, seed: int, file: Path) -> Outcome:
         spec = self.spec(seed)
-        description = ", ".join([name, f"rate {self.rate:g}", *self.changes, f"seed {seed}"])
+        description = ", ".join(
+            [name, f"batch {self.batch}", f"rate {self.rate:g}", *self.changes, f"seed {seed}"]
+        )
         if self.on_nodes:
             return Trials(file).outcome(_key(self, spec), description, lambda: self.train_nodes(spec))
         cycle = self.cycle()
@@ -145,7 +160,7 @@ def _at_real_counts(swarm: Swarm) -> Row:
 ROWS = {
     "four": _at_real_counts(_FOUR),
     "sixteen": _at_real_counts(_SIXTEEN),
-    "unequal": _at_real_counts(Swarm((Member(), Member(6), Member(6)))),
+    "unequal": replace(_at_real_counts(Swarm((Member(), Member(6), Member(6)))), batch=4, rate=0.5),
     "public": _at_real_counts(replace(_SIXTEEN, is_public=True)),
     "four-unsharded": _at_real_counts(replace(_FOUR, shards=1)),
     "four-2-bits": _at_real_counts(replace(_FOUR, wire="nf2z")),

@@ -78,6 +78,24 @@ class Cycle(msgspec.Struct, frozen=True, kw_only=True):
             merge.adopted_s[each.member] - each.encoded_s for merge in self.merges for each in merge.inputs
         )
 
+    def stretched(self, factor: int) -> Cycle:
+        """Return the cycle for steps that take ``factor`` times as long, with as many of them between two merges."""
+        merges = [
+            TimedMerge(
+                merge.shards,
+                [Input(each.member, factor * each.encoded_s, each.tokens) for each in merge.inputs],
+                [factor * at_s for at_s in merge.adopted_s],
+            )
+            for merge in self.merges
+        ]
+        return Cycle(
+            duration_s=factor * self.duration_s,
+            merges=merges,
+            busy_share=self.busy_share,
+            away_s=factor * self.away_s,
+            sent_bytes_per_s=self.sent_bytes_per_s / factor,
+        )
+
 
 def measure_cycle(swarm: Swarm, spec: RunSpec) -> Cycle:
     """Raises TooSlowError if the merges stall."""

@@ -10,7 +10,7 @@ from benchmarks.memory.models import MODELS
 from gossamer.node.base import execution_plan
 from gossamer.node.home.config import NodeConfig
 from gossamer.node.planning.pretraining import adapter_pretraining, with_rank_in_memory
-from gossamer.node.planning.token_counts import TokenCounts
+from gossamer.node.planning.teaching.token_counts import TokenCounts
 from gossamer.training.models.huggingface import inspect_config
 from gossamer.training.models.pretrained import Pretrained
 from gossamer.training.spec.defaults import fine_tuning_run
@@ -35,7 +35,7 @@ def test_the_rank_is_the_highest_that_needs_no_streaming(monkeypatch, size_gb, r
     )
 
 
-def test_added_tokens_rare_tokens_and_tokens_without_a_row_are_left_out():
-    counts = TokenCounts(Counter({5: 2, 6: 1, 7: 9, 8: 50, 10**6: 4}), 132, added_ids=frozenset({8}))
+def test_special_tokens_rare_tokens_and_tokens_without_a_row_are_left_out():
+    counts = TokenCounts(Counter({5: 2, 6: 1, 7: 9, 8: 50, 10**6: 4}), 132, special_ids=frozenset({8}))
     assert rules_for(counts).frequent_ids == (7, 5)
     assert (counts.bytes_per_token, counts.share_of([7, 5])) == (2, 11 / 66)

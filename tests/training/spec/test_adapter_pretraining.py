@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 from gossamer.training.spec.adapter_pretraining import AdapterPretraining, with_tuning_steps
 from gossamer.training.spec.defaults import fine_tuning_run
 from gossamer.training.spec.models import HuggingFaceSpec, LoraSpec
-from gossamer.training.spec.pretraining import is_large_text, is_pretraining
+from gossamer.training.spec.pretraining import is_pretraining
 from gossamer.training.spec.run_spec import (
     canonical_bytes,
     parse_run_spec,
@@ -55,12 +55,6 @@ def test_narrow_and_very_large_models_get_a_lower_rank():
 def test_the_highest_rank_fits_into_a_spec():
     spec = planned(replace(QWEN3_8B, rank=1024), 1e9)
     assert len(parse_run_spec(spec_as_toml(spec)).lora.row_ids) == ROWS_MAX
-
-
-def test_adapters_need_less_text_than_all_weights():
-    assert is_large_text(10**7, 10**9, has_adapters=True)
-    assert not is_large_text(10**7, 10**9)
-    assert not is_large_text(10**7 - 1, 10**9, has_adapters=True)
 
 
 def test_conversations_continue_with_the_same_rows_in_small_steps():

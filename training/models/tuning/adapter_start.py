@@ -20,7 +20,7 @@ from gossamer.training.models.formats.weight_files import WeightFile
 from gossamer.training.models.loading.adapter_folder import ADAPTER_WEIGHTS, AdapterFolder
 from gossamer.training.models.loading.embedding_rows import EmbeddingRows
 from gossamer.training.models.pretrained import Pretrained
-from gossamer.training.spec.models import HuggingFaceSpec, LoraSpec
+from gossamer.training.spec.models import TRAIN_TOKENS_MAX, HuggingFaceSpec, LoraSpec
 from gossamer.training.spec.run_spec import RunSpec
 from gossamer.training.spec.token_rows import pack_rows
 
@@ -129,12 +129,14 @@ class AdapterStart:
         return settings
 
     def _token_fields(self) -> dict[str, object]:
-        """Return the keys of ``[model.lora]`` that name the trained tokens. Added tokens are always listed by name."""
+        """Return the keys of ``[model.lora]`` for the trained tokens. Added ones are listed by name if they fit."""
         tokenizer = self._pretrained.open_tokenizer()
         ids = {each for ids in self._token_ids().values() for each in ids}
         rows = {
             each for each in ids - tokenizer.get_added_tokens_decoder().keys() if tokenizer.id_to_token(each)
         }
+        if len(ids - rows if len(rows) > NAMED_TOKENS_MAX else ids) > TRAIN_TOKENS_MAX:
+            rows = ids
         fields: dict[str, object] = {}
         if len(rows) > NAMED_TOKENS_MAX:
             fields["train_rows"] = pack_rows(rows)

@@ -48,11 +48,15 @@ class VersionNotes:
     def remainder(self) -> Remainder | None:
         return read_note(self._folder / "remainder", Remainder)
 
-    def succeed(self, earlier: VersionNotes, state: ReadingState) -> Remainder:
-        """Note what is left of the epoch that was at ``state`` in the ``earlier`` version."""
+    def succeed(self, earlier: VersionNotes, state: ReadingState, *, in_any_epoch: bool = False) -> Remainder:
+        """Note what is left of the epoch that was at ``state`` in the ``earlier`` version.
+
+        With ``in_any_epoch``, it also omits what the epochs before it have read.
+        """
         assert earlier.version is not None
         epoch = earlier.version.order.epoch_at(np.array(state.positions))
-        keys = np.unique(np.concatenate([np.zeros(0, np.int64), *earlier._read_keys(state, epoch)]))
+        read = earlier._read_keys(state, epoch, is_all=in_any_epoch and epoch > 0)
+        keys = np.unique(np.concatenate([np.zeros(0, np.int64), *read]))
         remainder = Remainder(epoch, state.rewinds, keys.astype("<i8").tobytes())
         write_note(self._folder / "remainder", remainder)
         others = {path.parent for path in self._folder.parent.glob("*/version")} - {
@@ -63,7 +67,7 @@ class VersionNotes:
             shutil.rmtree(folder, ignore_errors=True)
         return remainder
 
-    def _read_keys(self, state: ReadingState, epoch: int) -> Iterator[Integers]:
+    def _read_keys(self, state: ReadingState, epoch: int, *, is_all: bool) -> Iterator[Integers]:
         assert self.version is not None
         order, positions, remainder = self.version.order, np.array(state.positions), self.remainder()
         if remainder and (remainder.epoch, remainder.rewinds) == (epoch, state.rewinds):
@@ -77,4 +81,4 @@ class VersionNotes:
                 places = np.argsort(shuffle)[spans.rows]
                 if remainder:
                     places = remainder.places(spans, shuffle, self.version.context)
-                yield spans.keys[order.is_read(positions, shard, order.slots_of(count)[places])]
+                yield spans.keys[order.is_read(positions, shard, order.slots_of(count)[places]) | is_all]

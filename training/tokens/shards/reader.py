@@ -159,13 +159,20 @@ class ShardReader(SharedReader):
     def state(self) -> ReadingState:
         return replace(super().state(), within=self._within)
 
+    def take_over(self, state: ReadingState) -> None:
+        """If the data has changed, whatever the earlier run has never read comes first."""
+        self._resume(replace(state, read=0), in_any_epoch=True)
+
     def resume(self, state: ReadingState) -> None:
+        self._resume(state, in_any_epoch=False)
+
+    def _resume(self, state: ReadingState, *, in_any_epoch: bool) -> None:
         if state.digest == self.digest:
             self._within, self._remainder = state.within, self._notes.remainder() if self._notes else None
         elif self._notes and self._data.notes:
             earlier = VersionNotes(self._data.notes, state.digest)
             if earlier.version and len(state.positions) == len(earlier.version.order.sizes):
-                self._remainder = remainder = self._notes.succeed(earlier, state)
+                self._remainder = remainder = self._notes.succeed(earlier, state, in_any_epoch=in_any_epoch)
                 _announce(earlier.version, self._version, len(remainder.read_keys))
                 positions = (remainder.epoch * self._sizes).tolist()
                 state = ReadingState(self.digest, positions, state.read, state.rewinds)

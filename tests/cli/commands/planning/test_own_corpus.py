@@ -135,7 +135,9 @@ def test_every_export_and_the_chat_describe_the_trained_model(ok, gossamer, trai
     for source in ((), ("--model", "folder")):
         assert json.loads(ok("chat", "file", "--json", *source))["context"] == 16
 
-    later = ("--model", "folder", *INPUTS[2:], "--full", "--steps", "1", "--context")
+    pairs = (json.dumps({"prompt": f"file {number}", "completion": "line"}) for number in range(99))
+    Path("pairs.jsonl").write_text("\n".join(pairs))
+    later = ("--model", "folder", "--data", "pairs.jsonl", *INPUTS[4:], "--full", "--steps", "1", "--context")
     assert f"at most {POSITIONS}" in gossamer("run", *later, str(2 * POSITIONS)).err
     tuned = train(*later, "32", base=Path("folder"))
     assert tuned.spec.optimizer.learning_rate == tuning_rate(config.hidden_size) > FULL_TUNING_RATE
@@ -162,7 +164,6 @@ def test_records_of_text_make_no_chat_model(ok, train):
     ok("export", "--which", "live", "--out", "folder")
     assert json.loads(ok("chat", "f", "--json", "--max-tokens", "1"))["prompt_tokens"] == 1
     assert not trainer.task.chats
-    assert trainer.spec.optimizer.learning_rate == FULL_TUNING_RATE
     assert transformers.AutoTokenizer.from_pretrained("folder").chat_template is None
 
 
@@ -197,4 +198,4 @@ def test_more_training_reads_on_at_a_rate_for_its_length(ok, train):
     Path("other.txt").write_bytes(Path("notes.txt").read_bytes()[::-1])
     shown = ok("train", "continue", "other.toml", "--data", "other.txt", "--learning-rate", "0.03")
     assert "a peak of 0.03;" in shown
-    assert "from its start" in shown
+    assert "unread data first" in shown

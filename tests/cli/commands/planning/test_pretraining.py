@@ -46,16 +46,12 @@ def test_a_given_length_is_kept_and_a_longer_run_has_larger_steps(gossamer):
 
 
 @pytest.mark.system
-def test_full_is_a_fine_tune_on_little_text_and_pretraining_on_much(gossamer, starts):
-    gossamer("run", *INPUTS, "--full")
-    assert (starts[0].spec.lora, starts[0].spec.scales_with_weights) == (None, True)
-    gossamer("run", *INPUTS)
-    assert starts[1].spec.lora
+def test_full_continues_the_pretraining_of_all_weights(gossamer):
     write_notes(35_000)
     spec, facts = planned(gossamer, "--full", "--share-data", "--public")
     assert (type(spec.optimizer), is_pretraining(spec), spec.is_from_scratch) == (AdamWSpec, True, False)
     assert spec.optimizer.warmup_steps >= 40
-    assert facts["epochs"] <= 1.01
+    assert facts["epochs"] <= 4.01
 
 
 def test_only_the_config_and_the_tokenizer_come_from_the_hub(gossamer, home, starts, tmp_path, monkeypatch):

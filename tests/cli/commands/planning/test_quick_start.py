@@ -99,7 +99,7 @@ def test_a_removed_run_leaves_no_plan_unless_that_was_edited(gossamer, home, sta
     Path("notes.txt").write_text("".join(f"file {number} line {number}\n" for number in range(30_000)))
     gossamer(*START, "--epochs", "1")
     assert starts[1].spec.name == "my-model"
-    assert starts[1].spec.train.steps > 5 * starts[0].spec.train.steps
+    assert starts[1].spec.train.steps > 2 * starts[0].spec.train.steps
     file = home.specs_folder / "my-model.toml"
     file.write_text("seed = 7\n" + file.read_text())
     gossamer("runs", "remove", "my-model", "--yes")

@@ -1,47 +1,53 @@
-"""Much plain text gives adapters the plan for continued pretraining, and other data keeps the plan of a fine-tune."""
+"""Plain text of any size gets the plan for continued pretraining, and other data the plan of a fine-tune."""
 
 import json
 from pathlib import Path
 
 import pytest
+import trio
 from msgspec import UNSET
 from tokenizers import Tokenizer
 
 from gossamer.cli.exit_codes import ExitCode
+from gossamer.node.base.base import spec_based_on
+from gossamer.training.models.pretrained import Pretrained
 from gossamer.training.spec.models import LoraSpec
 from gossamer.training.spec.pretraining import is_pretraining
+from gossamer.training.spec.run_spec import load_run_spec
 from gossamer.training.spec.sections import AdamWSpec
 from tests.cli.commands.planning.new_models import INPUTS, planned, write_notes
 from tests.cli.commands.planning.new_models import starts as starts
+from tests.training.tiny_models import CHATML, save_model
 
 MUCH = 40_000
-"""Lines of notes, which have over 40 bytes for each parameter of the tiny model."""
+"""Lines of notes."""
 
 
 def shown_rows(gossamer, *options):
-    shown = gossamer("train", "new", "shown.toml", *INPUTS, "--lora", *options).out
-    return {line[:8].strip(): line[9:] for line in shown.splitlines()}
+    shown = gossamer("train", "new", "shown.toml", *INPUTS, "--lora", *options)
+    assert shown.code == ExitCode.OK, shown.err
+    return {line[:8].strip(): line[9:] for line in shown.out.splitlines()}
 
 
-def test_one_command_trains_the_rows_that_the_text_uses_for_one_epoch(gossamer, starts):
+def test_one_command_trains_the_rows_that_the_text_uses_for_four_epochs(gossamer, starts):
     write_notes(MUCH)
     assert gossamer("run", *INPUTS, "--share-data").code == ExitCode.OK
     spec, tokenizer = starts[0].spec, Tokenizer.from_file("model/tokenizer.json")
     assert set(spec.lora.row_ids) >= set(tokenizer.encode("file 1234567890 line 1\n").ids)
     assert tokenizer.token_to_id("z") not in spec.lora.row_ids
-    assert (is_pretraining(spec), spec.measures_forgetting, spec.shared_data.epochs) == (True, True, 1)
+    assert (is_pretraining(spec), spec.measures_forgetting, spec.shared_data.epochs) == (True, True, 4)
+    assert spec.optimizer.warmup_steps < spec.train.patience < spec.train.steps / 4
     assert 0.5 < spec.train.steps / spec.step_tokens < 2
 
 
 @pytest.mark.system
-def test_little_text_and_many_conversations_keep_the_plan_of_a_fine_tune(gossamer, starts):
-    little, _ = planned(gossamer, "--lora")
+def test_conversations_keep_the_plan_of_a_fine_tune(gossamer, starts):
     chats = ({"question": f"file {number}", "answer": f"line {number} " * 20} for number in range(5000))
     Path("chats.jsonl").write_text("\n".join(map(json.dumps, chats)))
     done = gossamer("run", "--model=model", "--data=chats.jsonl", "--device=cpu")
     assert done.code == ExitCode.OK, done.err
-    for spec in (little, starts[0].spec):
-        assert (spec.lora, spec.measures_forgetting, spec.train.accumulate) == (LoraSpec(), False, UNSET)
+    spec = starts[0].spec
+    assert (spec.lora, spec.measures_forgetting, spec.train.accumulate) == (LoraSpec(), False, UNSET)
 
 
 def test_a_short_time_gets_small_steps(gossamer):
@@ -56,8 +62,8 @@ def test_the_plan_says_what_is_trained_and_what_is_forgotten(gossamer):
     rows = shown_rows(gossamer, "--share-data")
     assert "rank 16" in rows["trains"]
     assert "100% of the text" in rows["trains"]
-    assert "--mix 90,10" in rows["forgets"]
-    assert "tokenizer suits this text badly" in rows["note"]
+    assert rows["forgets"].endswith("at the end: --data HuggingFaceFW/fineweb-edu:sample-10BT --mix 90,10")
+    assert "note" not in rows
     assert {"time", "needs", "traffic", "text"} <= rows.keys()
 
 
@@ -67,6 +73,55 @@ def test_a_mixture_needs_no_advice_on_forgetting(gossamer):
     rows = shown_rows(gossamer, "--share-data", "--data=general.txt", "--mix=90,10")
     assert "trains" in rows
     assert "forgets" not in rows
+
+
+def test_a_source_that_would_be_memorized_gets_a_weight_that_fits(gossamer):
+    save_model(Path("model"), "llama", chat=CHATML)
+    chats = ({"question": f"file {number}", "answer": f"line {number}"} for number in range(40))
+    Path("chats.jsonl").write_text("\n".join(map(json.dumps, chats)))
+    write_notes(MUCH // 4)
+    rows = shown_rows(gossamer, "--share-data", "--data=chats.jsonl", "--mix=90,10")
+    assert rows["warning"].startswith("source 2 would be read about")
+    assert rows["forgets"].endswith("--mix 81,9,10")
+    assert "chat" not in rows
+
+    _, facts = planned(gossamer, "--lora", "--share-data", "--data=chats.jsonl", *rows["fix"].split()[-2:])
+    assert [each["epochs"] for each in facts["mix"]] == pytest.approx([4, 4], rel=0.1)
+    assert "warnings" not in facts
+
+
+@pytest.mark.parametrize("method", ["--lora", "--full"])
+def test_little_text_gets_the_same_plan(gossamer, method):
+    write_notes(300)
+    spec, facts = planned(gossamer, method)
+    assert is_pretraining(spec)
+    assert facts["epochs"] == pytest.approx(4, rel=0.05)
+
+
+def test_a_given_length_is_not_cut_short(gossamer):
+    assert planned(gossamer, "--lora", "--epochs=3")[0].train.patience is UNSET
+    assert planned(gossamer, "--lora", "--held-out=0")[0].train.patience is UNSET
+    assert planned(gossamer, "--lora", "--patience=7")[0].train.patience == 7
+
+
+def test_the_plan_follows_the_last_records_too(gossamer):
+    texts = [f"file {number}" for number in range(100_100)] + [f"zigzag {n} " * 9 for n in range(9000)]
+    Path("texts.jsonl").write_text("".join(f'{{"text": "{text}"}}\n' for text in texts))
+    done = gossamer("train", "new", "run.toml", "--model=model", "--lora", "--data=texts.jsonl")
+    assert "109,100 texts" in done.out
+    letter = Tokenizer.from_file("model/tokenizer.json").token_to_id("z")
+    assert letter in load_run_spec(Path("run.toml")).lora.row_ids
+
+
+def test_frequent_added_words_are_trained_once(gossamer):
+    tokenizer = Tokenizer.from_file("model/tokenizer.json")
+    tokenizer.add_tokens(["dafad", "buwch"])
+    tokenizer.save("model/tokenizer.json")
+    Path("notes.txt").write_text("".join(f"dafad {number} <eos>\n" for number in range(500)))
+    spec, _ = planned(gossamer, "--lora")
+    lora = trio.run(spec_based_on, spec, Path("model")).lora
+    trained = Pretrained.read(Path("model")).trained_ids(lora)
+    assert [trained.count(tokenizer.token_to_id(word)) for word in ("dafad", "buwch")] == [1, 0]
 
 
 def test_a_public_run_keeps_the_rows(gossamer):
