@@ -282,8 +282,8 @@ def _model_of(common: CommandContext, spec: RunSpec, base: Path | None) -> Pretr
         info.has_attachments and not spec.model.attachments
     ):  # Such a run lacks the model's template for tools.
         folder = source if isinstance(source, Path) else hub.downloaded(source, info.revision)
-        return Pretrained.read(folder) if folder else info.pretrained
-    return info.pretrained
+        return (Pretrained.read(folder) if folder else info.published).for_run(spec.model)
+    return info.published.for_run(spec.model)
 
 
 def _last_run(common: CommandContext) -> tuple[RunSpec, Pretrained | None]:

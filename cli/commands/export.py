@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import contextlib
+import os
 import re
 import threading
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, Literal
 
@@ -25,8 +26,11 @@ from gossamer.common.system import shell
 from gossamer.common.system.files import allocated_bytes
 
 if TYPE_CHECKING:
+    from torch import Tensor
+
     from gossamer.node.model.export_request import Export
     from gossamer.node.runs.past_runs import PastRun
+    from gossamer.training.inner.document_losses import BaseLosses
     from gossamer.training.spec.run_spec import RunSpec
 
 EXPORT_TIMEOUT_S = 3600.0
@@ -66,13 +70,13 @@ def export(
         ),
     ] = None,
     merged: Annotated[
-        bool,
+        bool | None,
         typer.Option(
-            "--merged",
-            help="For LoRA runs, fold the adapters into the base model and export the full model. A GGUF file"
-            " always holds the full model.",
+            "--merged/--adapters",
+            help="For LoRA runs, fold the adapters into the base model and export the full model, or export only"
+            " them. The default is the full model if embeddings were trained. A GGUF file always holds the full model.",
         ),
-    ] = False,
+    ] = None,
     quantize: Annotated[
         Literal["q8_0", "q4_k_m"] | None,
         typer.Option(
@@ -106,6 +110,10 @@ def export(
         raise typer.BadParameter(
             "a branch has only its last merge, so leave out --which", param_hint="--branch"
         )
+    if merged is False and out.suffix.lower() == ".gguf":
+        raise typer.BadParameter(
+            "a GGUF file holds the whole model, so name a folder", param_hint="--adapters"
+        )
     out = out.resolve()
     try:
         request = Export(
@@ -122,7 +130,8 @@ def export(
     if (spec := custom_spec(common.home, chosen.id if chosen else None)) is not None:
         _check_state_dict(request, spec)
     before = _modified_ns(out)
-    format_flags = [*(["--merged"] if merged else []), *(["--dtype", dtype] if dtype else [])]
+    format_flags = [] if merged is None else ["--merged" if merged else "--adapters"]
+    format_flags += ["--dtype", dtype] if dtype else []
     format_flags += ["--quantize", quantize] if quantize else []
     format_flags += ["--run", chosen.id.hex()[:16]] if chosen else []
     format_flags += ["--branch", str(branch)] if branch else []
@@ -137,7 +146,7 @@ def export(
             why="a system service has a private /tmp, which is deleted when it stops",
             fix=_export_command(which, format_flags, visible_path),
         )
-    common.print(answer, escape("\n".join(_summary(answer, kind))))
+    common.print(answer, escape("\n".join(_summary(answer, request))))
     for note in (*answer.get("notes", ()), *_format_notes(Path(answer["path"]))):
         common.warn(f"warning  {note}")
     for name in dependent:
@@ -157,10 +166,14 @@ def _check_state_dict(request: Export, spec: RunSpec) -> None:
         raise needs_program(spec, "has no best merge, because the node has no held-out data")
 
 
-def _summary(answer: dict[str, Any], which: str | None) -> Iterator[str]:
+def _summary(answer: dict[str, Any], request: Export) -> Iterator[str]:
     yield f"wrote    {answer['path']}  ({format_bytes(answer['bytes'])})"
     yield f"weights  {answer['weights_hash']}"
-    if which == "best":
+    if answer.get("has_merged_adapters") and not (request.merged or request.is_gguf):
+        yield "model    the whole model, because not every program reads trained embeddings; or pass --adapters"
+    if base := answer.get("base"):
+        yield f"base     {base}"
+    if request.which == "best":
         yield f"merge    {answer['merge']}, which has the lowest held-out loss that this node measured"
     elif choice := answer.get("choice"):
         yield f"merge    {choice}"
@@ -287,13 +300,21 @@ def _export_stored(common: CommandContext, request: Export, run: PastRun, reason
 
     from gossamer.node.model.last_result import export_last
 
+    async def compare_bases(weights: Mapping[str, Tensor]) -> BaseLosses:
+        from gossamer.node.runs.run_options import load_run_config
+        from gossamer.node.trainer.stored_evaluation import compare_stored_bases
+
+        config = load_run_config(home, run.id, os.environ, {}).config
+        return await compare_stored_bases(home, run, config, weights)
+
     home, total = common.home, run.spec.train.steps
     text = f"{reason}: exporting {run.spec.name} from disk"
     if run.own_step and not run.spec.is_custom:
         text += f", where this node reached step {min(run.own_step, total):,} of {total:,}"
     common.err().print(text, soft_wrap=True)
     with home.translate_errors():
-        return trio.run(export_last, home, run, request, data_settings(home.config_file).plain_completions)
+        plain_completions = data_settings(home.config_file).plain_completions
+        return trio.run(export_last, home, run, request, plain_completions, compare_bases)
 
 
 def _modified_ns(out: Path) -> int | None:

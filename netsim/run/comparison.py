@@ -312,7 +312,7 @@ async def _model_of(spec: RunSpec, base: Path | None) -> tuple[HuggingFaceSpec, 
         assert isinstance(named.revision, str)
         folder = await trio.to_thread.run_sync(hub.downloaded, named.name, named.revision)
     assert folder is not None, "the model was downloaded when it was inspected"
-    return based.model, await pack_model(folder, Pretrained.read(folder)), folder
+    return based.model, await pack_model(folder, Pretrained.read(folder).for_run(based.model)), folder
 
 
 def _load_start_weights(ref: BlobRef, home: Home | None) -> Tensor:

@@ -193,6 +193,7 @@ async def _based_on_model(spec: RunSpec, model: HuggingFaceSpec, folder: Path) -
     )
     if model.attachments:
         pretrained = await trio.to_thread.run_sync(pretrained.with_attachments, folder)
+    pretrained = await trio.to_thread.run_sync(pretrained.for_run, model)
     one_byte = spec.one_byte
     if one_byte and spec.probes_weights:
         weights = await trio.to_thread.run_sync(pretrained.read_weights, folder)

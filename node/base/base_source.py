@@ -202,6 +202,7 @@ async def _packed_files(folder: Path, spec: RunSpec) -> list[bytes]:
     pretrained = await trio.to_thread.run_sync(Pretrained.read, folder)
     if isinstance(spec.model, HuggingFaceSpec) and spec.model.attachments:
         pretrained = await trio.to_thread.run_sync(pretrained.with_attachments, folder)
+    pretrained = await trio.to_thread.run_sync(pretrained.for_run, spec.model)
     if not spec.probes_weights:
         pretrained = await pack_model(folder, pretrained)
     return [pretrained.to_bytes()]

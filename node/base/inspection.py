@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass, replace
-from functools import partial
+from dataclasses import dataclass, field, replace
+from functools import cached_property, partial
 from pathlib import Path
 
 import structlog
@@ -15,23 +15,24 @@ from gossamer.node.downloads import hub
 from gossamer.training.models import huggingface
 from gossamer.training.models.description import with_own_special_ids
 from gossamer.training.models.loading.adapter_folder import AdapterFolder, is_adapter
-from gossamer.training.models.pretrained import TOKENIZER, Pretrained
+from gossamer.training.models.pretrained import TOKENIZER, Pretrained, TextTokens
 from gossamer.training.models.sized_model import with_size
 from gossamer.training.models.tuning.adapter_start import AdapterStart
 from gossamer.training.models.untrained import untrained, untrained_config
 from gossamer.training.spec.models import HuggingFaceSpec, LoraSpec
+from gossamer.training.tokens.text_tokens import pretraining_tokens
 
 CONTEXT_MIN = 8
 
 log = structlog.get_logger()
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class ModelInfo:
     name: str | None
     """The name on the hub; None for a local directory."""
     revision: str | None
-    pretrained: Pretrained
+    published: Pretrained
     config_info: huggingface.ModelInfo
     has_attachments: bool
     adapter_folder: Path | None = None
@@ -39,6 +40,12 @@ class ModelInfo:
     adapter_lora: LoraSpec | None = None
     size: int | None = None
     from_scratch: bool = False
+    text_tokens: TextTokens = field(default_factory=TextTokens)
+
+    @cached_property
+    def pretrained(self) -> Pretrained:
+        """The files as a new run uses them."""
+        return self.published.with_text_tokens(self.text_tokens)
 
     def spec(self, *, lora: bool, context: int) -> HuggingFaceSpec:
         """Return the ``[model]`` section of a new run."""
@@ -49,6 +56,8 @@ class ModelInfo:
             context=context,
             towers="frozen" if self.config_info.trains_towers_by_default else UNSET,
             attachments=self.has_attachments or UNSET,
+            text_start=self.text_tokens.start or UNSET,
+            text_end=self.text_tokens.end or UNSET,
             from_scratch=self.from_scratch or UNSET,
             size=self.size or UNSET,
         )
@@ -127,9 +136,12 @@ async def _inspect_folder(
         pretrained = await trio.to_thread.run_sync(with_own_special_ids, pretrained)
     sketch = await trio.to_thread.run_sync(_inspect_config, pretrained.config)
     await trio.to_thread.run_sync(partial(pretrained.check_tokenizer, is_new=from_scratch), sketch.vocabulary)
-    return ModelInfo(
+    info = ModelInfo(
         name, revision, pretrained, sketch, has_attachments, size=size, from_scratch=from_scratch
     )
+    if from_scratch:
+        return info
+    return replace(info, text_tokens=await trio.to_thread.run_sync(pretraining_tokens, pretrained))
 
 
 def _inspect_config(config: str) -> huggingface.ModelInfo:

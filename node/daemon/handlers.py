@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import dataclasses
 from collections.abc import Callable, Mapping
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -41,13 +43,15 @@ from gossamer.node.history.training_record import training_record
 from gossamer.node.mode import Mode, chosen_best_of
 from gossamer.node.model.choosing import choose_merge, choose_weights
 from gossamer.node.model.export_request import Export
-from gossamer.node.model.requests import MeasureLoss, ScoreSample, WriteExport, evaluation_reply
+from gossamer.node.model.four_bit_base import choose_base
+from gossamer.node.model.requests import CompareBases, MeasureLoss, ScoreSample, WriteExport, evaluation_reply
 from gossamer.node.model.results import with_result
 from gossamer.node.model.weights import ModelKind
 from gossamer.node.node import Node
 from gossamer.node.peers import stewards
 from gossamer.node.progress.pause import check_pausable, check_trains
 from gossamer.node.result.score_table import Scored, ScoreRow, score_rows
+from gossamer.node.runs.trained_precision import has_rounded_base
 from gossamer.node.status import (
     FinishVotes,
     LogStatus,
@@ -61,7 +65,7 @@ from gossamer.node.status import (
 from gossamer.p2p.identity.keys import is_peer_id
 from gossamer.p2p.transport import PeerId
 from gossamer.training.data.evaluation.sample import Sample
-from gossamer.training.inner.document_losses import DocumentLosses
+from gossamer.training.inner.document_losses import BaseLosses, DocumentLosses
 from gossamer.training.inner.scoring.scorer import Scores
 from gossamer.training.spec.earlier import EarlierSpec
 
@@ -80,9 +84,11 @@ class NodeHandlers(ContactHandlers):
         name: str,
         attach: Handler,
         earlier: EarlierSpec | None,
+        run_folder: Path,
     ) -> None:
         super().__init__(node, name, node.stop)
         self._earlier = earlier
+        self._run_folder = run_folder
         self._attach = attach
         self._node = node
         self._mode = node.mode
@@ -199,6 +205,11 @@ class NodeHandlers(ContactHandlers):
         provenance = with_result(
             provenance, weights.hash, self._node.spec, measurements, self._recorder.history
         )
+        if request.merges_adapters(spec := self._node.spec) and await in_thread(
+            has_rounded_base, self._run_folder
+        ):
+            measure = partial(self._model.ask, CompareBases(), BaseLosses, weights.tensors)
+            provenance = dataclasses.replace(provenance, four_bit=await choose_base(spec, measure))
         write = WriteExport(request, weights.hash, provenance, record, list(base))
         return await self._model.ask(write, dict[str, Any], weights.tensors)
 

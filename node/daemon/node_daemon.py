@@ -263,7 +263,15 @@ async def _run(
     results = ResultRecorder(node, training.model, recorder.history, measurements, config.measure)
     earlier = await training_before(context.home, context.spec)
     commands = NodeHandlers(
-        node, training.model, lobby, recorder, results, config.name, gateway.attach, earlier
+        node,
+        training.model,
+        lobby,
+        recorder,
+        results,
+        config.name,
+        gateway.attach,
+        earlier,
+        context.home.run_folder(run_id(context.spec)),
     )
     summary = RunSummary(context.spec, config, context.home.adapt_commands)
     data = _data_recorder(context, node, training)

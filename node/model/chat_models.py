@@ -33,7 +33,8 @@ from gossamer.training.chat.prompts import ChatFormat
 from gossamer.training.devices.capabilities import detect_capabilities
 from gossamer.training.devices.selection import resolve_device
 from gossamer.training.layout import ParameterLayout
-from gossamer.training.models.description import as_trained
+from gossamer.training.models.description import as_trained, with_template_marked
+from gossamer.training.models.tuning.learned_template import chats_after, has_learned_template
 from gossamer.training.models.tuning.tuned_model import TunedModel
 from gossamer.training.spec.models import HuggingFaceSpec
 
@@ -73,15 +74,16 @@ async def load_last_result(
     stored = await StoredRun.open(home, run)
     data = await read_trained_data(stored.disk)
     assert isinstance(run.spec.model, HuggingFaceSpec)
-    is_chat_run = data.is_chat_run(run.spec)
+    is_chat_run, folder = data.is_chat_run(run.spec), home.run_folder(run.id) / FOLDER
+    chats = chats_after(run.spec, pretrained, folder, has_conversations=is_chat_run)
     described = as_trained(
-        pretrained, context=run.spec.model.context, is_new=run.spec.is_from_scratch, chats=is_chat_run
+        pretrained, context=run.spec.model.context, is_new=run.spec.is_from_scratch, chats=chats
     )
     chat_format = ChatFormat(
         described, is_chat_run=is_chat_run, may_continue=run.spec.may_chat, style=data.prompt_style
     )
     check_template(chat_format)
-    target, folder = resolve_device(config.device), home.run_folder(run.id) / FOLDER
+    target = resolve_device(config.device)
     dtype = BASE_DTYPES.get(config.base_precision) or trained_precision(home.run_folder(run.id), target.type)
     tuned = TunedModel(
         run.spec,
@@ -110,7 +112,10 @@ def load_named(name: str, base: Path | None, config: NodeConfig) -> LoadedModel:
     named = NamedModel.find(name, base)
     if base is not None:
         check_has_adapters([named])
-    chat_format = ChatFormat(named.pretrained, style=None)
+    is_learned = has_learned_template(
+        named.pretrained, named.weights_folder, has_adapters=bool(named.adapters)
+    )
+    chat_format = ChatFormat(with_template_marked(named.pretrained, is_learned=is_learned), style=None)
     check_template(chat_format)
     dtype = BASE_DTYPES.get(config.base_precision)
     frozen = choose_frozen_base(named.pretrained, named.weights_folder, detect_capabilities(target), dtype)

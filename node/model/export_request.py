@@ -3,9 +3,14 @@
 from __future__ import annotations
 
 from pathlib import PurePath
-from typing import Literal
+from typing import TYPE_CHECKING, Literal
 
 from gossamer.node.params import Params
+
+if TYPE_CHECKING:
+    from gossamer.training.spec.run_spec import RunSpec
+
+WEIGHTS_SUFFIX = ".safetensors"
 
 
 class Export(Params, frozen=True):
@@ -19,8 +24,8 @@ class Export(Params, frozen=True):
     """None means fp32 for a safetensors file, and otherwise the base model's dtype."""
     which: Literal["anchor", "live", "best"] | None = None
     """None means the last merge, unless the best one is clearly better."""
-    merged: bool = False
-    """If True, merge the adapters into the base model and write the full model."""
+    merged: bool | None = None
+    """Whether to merge the adapters into the base model. None does so if they have trained embeddings."""
     quantize: Literal["q8_0", "q4_k_m"] | None = None
     """The format of the matrices in a GGUF file. None means ``dtype``."""
     branch: int | None = None
@@ -33,3 +38,9 @@ class Export(Params, frozen=True):
     @property
     def is_gguf(self) -> bool:
         return PurePath(self.path).suffix.lower() == ".gguf"
+
+    def merges_adapters(self, spec: RunSpec) -> bool:
+        """Servers such as SGLang would drop the trained embeddings of adapters without a word."""
+        if not spec.lora or PurePath(self.path).suffix == WEIGHTS_SUFFIX:
+            return False
+        return self.is_gguf or (spec.lora.trains_embeddings if self.merged is None else self.merged)

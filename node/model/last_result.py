@@ -5,6 +5,8 @@ It reads the same files as the node would and modifies none of them. No node may
 
 from __future__ import annotations
 
+import dataclasses
+from collections.abc import Awaitable, Callable
 from contextlib import closing, suppress
 from functools import partial
 from pathlib import Path
@@ -25,6 +27,7 @@ from gossamer.node.home.disk import LocalDisk
 from gossamer.node.home.folder import Home
 from gossamer.node.model.choosing import choose_merge
 from gossamer.node.model.export_request import Export
+from gossamer.node.model.four_bit_base import choose_base
 from gossamer.node.model.initial import read_start
 from gossamer.node.model.kept_branches import branch_weights
 from gossamer.node.model.one_byte_result import flat_adapters
@@ -36,6 +39,8 @@ from gossamer.node.runs.past_runs import PastRun, has_base
 from gossamer.node.runs.program_state import unmerged_tensors
 from gossamer.node.runs.stored_run import StoredRun
 from gossamer.node.runs.trained_data import TrainedData, read_trained_data
+from gossamer.node.runs.trained_precision import has_rounded_base
+from gossamer.training.inner.document_losses import BaseLosses
 from gossamer.training.inner.initial_weights import trained_shapes, untrained_weights
 from gossamer.training.inner.tasks import Task
 from gossamer.training.layout import ParameterLayout
@@ -51,7 +56,13 @@ from gossamer.training.spec.tensor_table import unpack_table
 from gossamer.training.tokens.tokenization import ModelEncoder
 
 
-async def export_last(home: Home, run: PastRun, request: Export, plain_completions: bool) -> dict[str, Any]:
+async def export_last(
+    home: Home,
+    run: PastRun,
+    request: Export,
+    plain_completions: bool,
+    compare_bases: Callable[[dict[str, Tensor]], Awaitable[BaseLosses]],
+) -> dict[str, Any]:
     """Export the model of a node that is not running, given the setting ``plain_completions``. Raises GossamerError."""
     if not run.own_step:
         check_has_base(run.spec, home.run_folder(run.id))
@@ -64,6 +75,9 @@ async def export_last(home: Home, run: PastRun, request: Export, plain_completio
         request = replace(request, which=which)
     else:
         values, provenance = await branch_weights(disk, request.branch, trio.to_thread.run_sync)
+    if request.merges_adapters(run.spec) and has_rounded_base(home.run_folder(run.id)):
+        four_bit = await choose_base(run.spec, partial(compare_bases, layout.views(values)))
+        provenance = dataclasses.replace(provenance, four_bit=four_bit)
     earlier = await training_before(home, run.spec)
     digest = provenance.state or model_hash(run.spec, values)
     return write_result(
@@ -151,4 +165,4 @@ async def stored_pretrained(home: Home, run: PastRun) -> Pretrained:
     if files is not None:
         with suppress(BlobMissing):
             return Pretrained.from_bytes(await store.get(files))
-    return Pretrained.read(home.run_folder(run.id) / FOLDER)
+    return Pretrained.read(home.run_folder(run.id) / FOLDER).for_run(run.spec.model)

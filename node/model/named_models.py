@@ -18,6 +18,7 @@ from gossamer.training.models.definition.pretrained_config import PretrainedErro
 from gossamer.training.models.loading.adapter_folder import ADAPTER_CONFIG, ADAPTER_WEIGHTS, AdapterFolder
 from gossamer.training.models.pretrained import Pretrained
 from gossamer.training.models.streaming.loading import BaseDtype, FrozenBase, load_frozen
+from gossamer.training.tokens.text_tokens import pretraining_tokens
 
 BASE_DTYPES: dict[str, BaseDtype] = {"fp32": "fp32", "bf16": "bf16", "4bit": "nf4"}
 """By the value of the setting ``base_precision``."""
@@ -36,7 +37,10 @@ class NamedModel:
         folder = _locate(name)
         adapters = folder if (folder / ADAPTER_CONFIG).is_file() else None
         weights_folder = (base or _locate_base(folder)) if adapters else folder
-        return cls(name, Pretrained.read(folder, weights_folder), weights_folder, adapters)
+        pretrained = Pretrained.read(folder, weights_folder)
+        return cls(
+            name, pretrained.with_text_tokens(pretraining_tokens(pretrained)), weights_folder, adapters
+        )
 
     def load(self, frozen: FrozenBase, device: torch.device) -> Any:
         """Raises PretrainedError."""

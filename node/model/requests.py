@@ -69,6 +69,10 @@ class ScoreSample(_Request, frozen=True):
     context: int | None
 
 
+class CompareBases(_Request, frozen=True):
+    """-> BaseLosses: those of the weights on the base model in 4 bits, and on the original."""
+
+
 class AnswerHeldOut(_Request, frozen=True):
     """-> list[Answered]: the answers of the weights to a few held-out questions."""
 
@@ -125,6 +129,7 @@ class Generated(msgspec.Struct, frozen=True):
 ModelRequest = (
     MeasureLoss
     | ScoreSample
+    | CompareBases
     | AnswerHeldOut
     | WriteExport
     | ContinueText

@@ -19,7 +19,7 @@ from gossamer.node.curve.choice import choice_text
 from gossamer.node.data_text import shared_text
 from gossamer.node.downloads.files import check_weight_files
 from gossamer.node.history.run_history import RunHistory
-from gossamer.node.model.export_request import Export
+from gossamer.node.model.export_request import WEIGHTS_SUFFIX, Export
 from gossamer.node.model.weights import Provenance, Weights
 from gossamer.node.result.report import run_result
 from gossamer.node.result.storage import Measurements
@@ -30,7 +30,7 @@ from gossamer.training.models.definition.extras import INSTALL
 from gossamer.training.models.formats.base_weights import BaseError
 from gossamer.training.models.tuning.tuned_model import TunedModel
 from gossamer.training.publish.companion_files import write_companions
-from gossamer.training.publish.model_card import ModelCard, TrainingRecord, private_card
+from gossamer.training.publish.model_card import ROWS_WARNING, ModelCard, TrainingRecord, private_card
 from gossamer.training.publish.model_folder import (
     ModelFolderError,
     check_base_not_overwritten,
@@ -44,7 +44,6 @@ from gossamer.training.spec.models import CustomSpec
 from gossamer.training.spec.run_spec import RunSpec, run_id
 from gossamer.training.spec.tensor_table import COUNTER, unpack_table
 
-WEIGHTS_SUFFIX = ".safetensors"
 FILE_NAME = "model.safetensors"
 """The file name used if a single-file export is given an existing folder."""
 _DTYPES = {"fp32": torch.float32, "bf16": torch.bfloat16, None: None}
@@ -91,10 +90,12 @@ def write_result(
     out, run, merge = Path(request.path), run_id(spec).hex(), provenance.merge
     details: dict[str, Any] = {}
     shared, result = spec.shared_data, provenance.result
-    lost_base = _check_base(model, request)
+    lost_base, merged = _check_base(model, request), request.merges_adapters(spec)
+    four_bit = provenance.four_bit
+    rounded = four_bit is not None and four_bit.is_used
     try:
         if request.is_gguf:
-            details = _write_gguf(out, spec, model, weights.tensors, request)
+            details = _write_gguf(out, spec, model, weights.tensors, request, rounded=rounded)
             size, kind = out.stat().st_size, "gguf"
         elif isinstance(model, TunedModel) and out.suffix != WEIGHTS_SUFFIX:
             check_not_overwritten(out, base_files)
@@ -108,7 +109,10 @@ def write_result(
                 loss_after=result.loss_after if result else None,
                 bits_before=result.bits_per_byte_before if result else None,
                 bits_after=result.bits_per_byte_after if result else None,
-                sentences=_sentences(result, record) if result else (),
+                sentences=[
+                    *(_sentences(result, record) if result else ()),
+                    *([four_bit.text] if four_bit else ()),
+                ],
                 has_start=bool(spec.start),
                 merge=None if merge is None else merge.height,
                 record=record,
@@ -121,12 +125,14 @@ def write_result(
                 out,
                 model,
                 weights.tensors,
-                merged=request.merged,
+                merged=merged,
                 card=card,
                 dtype=_DTYPES[request.dtype],
                 has_base=not lost_base,
+                rounded=rounded,
             )
-            details = {"notes": [lost_base]} if lost_base else {}
+            has_loose_rows = not merged and spec.lora and spec.lora.trains_embeddings
+            details = {"notes": [note for note in (lost_base, has_loose_rows and ROWS_WARNING) if note]}
             size, kind = written.bytes, str(written.kind)
         else:
             out = out / FILE_NAME if out.is_dir() else out
@@ -159,6 +165,8 @@ def write_result(
         "choice": choice_text(provenance.curve) if better and request.which == "best" else None,
         "epochs_read": _epochs_read(spec, record),
         "finished_without": list(record.finished_without),
+        "has_merged_adapters": merged,
+        "base": four_bit and ", because ".join(filter(None, (four_bit.text, four_bit.obstacle))),
         **details,
     }
 
@@ -190,7 +198,7 @@ def _check_base(model: Task | TunedModel | None, request: Export) -> str:
     if model.spec.lora is UNSET:
         needs_base = Path(request.path).suffix != WEIGHTS_SUFFIX
     else:
-        needs_base = request.merged or model.spec.lora.trains_embeddings
+        needs_base = bool(request.merged) or model.spec.lora.trains_embeddings
     if needs_base or request.is_gguf:
         check_weight_files(model.folder, model.pretrained)
     elif model.spec.lora is not UNSET and model.spec.name is UNSET:
@@ -202,7 +210,13 @@ def _check_base(model: Task | TunedModel | None, request: Export) -> str:
 
 
 def _write_gguf(
-    out: Path, spec: RunSpec, model: Task | TunedModel | None, tensors: Mapping[str, Tensor], request: Export
+    out: Path,
+    spec: RunSpec,
+    model: Task | TunedModel | None,
+    tensors: Mapping[str, Tensor],
+    request: Export,
+    *,
+    rounded: bool,
 ) -> dict[str, Any]:
     """Write a GGUF file, and return the keys that only its summary has."""
     if not isinstance(model, TunedModel):
@@ -229,6 +243,7 @@ def _write_gguf(
         run=run_id(spec).hex(),
         dtype=_DTYPES[request.dtype],
         quantize=request.quantize,
+        rounded=rounded,
     )
     modelfile = None if written.modelfile is None else str(written.modelfile)
     return {"modelfile": modelfile, "chats": model.chats, "notes": list(written.notes)}

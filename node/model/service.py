@@ -25,6 +25,7 @@ from gossamer.node.model.requests import (
     AnswerHeldOut,
     BeginAnswer,
     CheckChat,
+    CompareBases,
     ContinueText,
     EndAnswer,
     Generated,
@@ -91,7 +92,7 @@ class ModelService:
         """Return whether ``request`` must run between two steps. Any other may run on any thread."""
         if isinstance(request, BeginAnswer | AdvanceAnswer | EndAnswer):
             return self._alternates
-        return isinstance(request, MeasureLoss | ScoreSample | AnswerHeldOut | ContinueText)
+        return isinstance(request, MeasureLoss | ScoreSample | CompareBases | AnswerHeldOut | ContinueText)
 
     def answer(self, request: ModelRequest, weights: Mapping[str, Tensor]) -> object:
         match request:
@@ -109,6 +110,8 @@ class ModelService:
                 )
                 with explain_out_of_memory("scoring the model", remedy=SCORING_REMEDY):
                     return self._scorer.score(weights or self._untrained(), sample, context)
+            case CompareBases():
+                return self._scorer.compare_bases(weights)
             case AnswerHeldOut():
                 with explain_out_of_memory("running the model", remedy=OUT_OF_MEMORY_REMEDY):
                     return self._answer_held_out(weights)

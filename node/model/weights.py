@@ -8,6 +8,7 @@ from typing import Literal
 from torch import Tensor
 
 from gossamer.node.curve.history import Curve
+from gossamer.node.model.four_bit_base import FourBitBase
 from gossamer.node.status import MergeReport, RunResult
 
 WeightsKind = Literal["live", "anchor", "best"]
@@ -40,3 +41,5 @@ class Provenance:
     """In one-byte mode, their state hash."""
     result: RunResult | None = None
     """What the model card says about these weights."""
+    four_bit: FourBitBase | None = None
+    """Set if adapters that this node has trained on a base model in 4 bits are to be merged."""

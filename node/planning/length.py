@@ -326,7 +326,7 @@ def find_local_model(spec: RunSpec, folder: Path | None) -> LocalModel | None:
     cached = hub.downloaded(model.name, model.revision or None) if model.name else None
     for candidate in filter(None, (folder, cached)):
         try:
-            return LocalModel(Pretrained.read(candidate), candidate)
+            return LocalModel(Pretrained.read(candidate).for_run(model), candidate)
         except PretrainedError:
             continue
     return None

@@ -17,6 +17,7 @@ from gossamer.node.history.run_history import KnownMember
 from gossamer.node.home.folder import Home
 from gossamer.node.runs.past_runs import PastRun, continued_run, past_run
 from gossamer.node.runs.stored_run import StoredRun
+from gossamer.node.runs.trained_data import read_trained_data
 from gossamer.training.inner.optimizers import learning_rate
 from gossamer.training.spec.earlier import (
     DATA_CHARS_MAX,
@@ -132,6 +133,7 @@ async def training_through(
         runs=(*before.runs, summary)[-CONTINUED_RUNS_MAX:],
         members=_summed([*before.members, *members]),
         private_runs=private_runs_through(spec, before) or UNSET,
+        conversations=(await read_trained_data(run.disk)).has_conversations or before.conversations,
     )
 
 

@@ -71,7 +71,7 @@ def _calibrate(
     assert isinstance(base, HuggingFaceSpec)
     folder = config.base_path or hub.downloaded(base.name or "", base.revision or None)
     assert folder is not None, "the spec was resolved from this folder"
-    pretrained = Pretrained.read(folder)
+    pretrained = Pretrained.read(folder).for_run(base)
     plan = plan_for_founder(config, spec, pretrained.config)
     assert plan is not None
     show("loading the model to calibrate the run")

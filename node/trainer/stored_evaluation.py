@@ -2,9 +2,13 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from contextlib import suppress
 from functools import partial
 from typing import Any
+
+from msgspec.structs import replace
+from torch import Tensor
 
 from gossamer.common.out_of_memory import explain_out_of_memory
 from gossamer.node.downloads.files import FOLDER
@@ -23,7 +27,7 @@ from gossamer.node.trainer.building import data_location
 from gossamer.node.trainer.resumed_plan import plan_resuming
 from gossamer.p2p.identity.keys import Identity
 from gossamer.training.inner.batch_runner import BatchRunner
-from gossamer.training.inner.document_losses import HeldOutScorer
+from gossamer.training.inner.document_losses import BaseLosses, HeldOutScorer
 from gossamer.training.inner.precision import MixedPrecision
 from gossamer.training.inner.tasks import load_data, member_task
 from gossamer.training.layout import ParameterLayout
@@ -56,6 +60,16 @@ async def evaluate_stored(
         with suppress(OSError):  # A full disk should not withhold the loss.
             await MEASUREMENTS_FILE.write(stored.disk, measurements.with_comparison(weights, comparison))
     return evaluation_reply(losses, facts, bytes_max)
+
+
+async def compare_stored_bases(
+    home: Home, run: PastRun, config: NodeConfig, weights: Mapping[str, Tensor]
+) -> BaseLosses:
+    """Raises GossamerError."""
+    scorer = await _load(
+        home, run, replace(config, base_precision="4bit"), Identity.load(home.identity_file).peer
+    )
+    return scorer.compare_bases(weights)
 
 
 async def _load(home: Home, run: PastRun, config: NodeConfig, peer: str) -> HeldOutScorer:

@@ -73,7 +73,7 @@ class Run:
             seed=peer.encode(),
             generator=torch.Generator(),
             device=resolve_device(device),
-            pretrained=Pretrained.read(self.base),
+            pretrained=Pretrained.read(self.base).for_run(self.spec.model),
             folder=self.base,
             base_dtype=plan.base_dtype,
             streaming=streaming_of(plan),

@@ -57,15 +57,15 @@ class ChatFormat:
         self.tokenizer = self._encoder.tokenizer
         self.template = self._encoder.template
         self._trained_context = trained_context(pretrained)
-        self.knows_conversations = is_chat_run or self.template.is_own
-        self.continues_text = (may_continue or bool(self._trained_context)) and not self.knows_conversations
+        self.knows_conversations = is_chat_run or self.template.may_be_learned
+        may_continue = may_continue or bool(self._trained_context) or self.template.is_unlearned
+        self.continues_text = may_continue and not self.knows_conversations
         """True for a model that has seen only text. Its prompt is the last message, as plain text."""
         generation_config = json.loads(pretrained.extra_files.get("generation_config.json", "{}"))
         self.sampling = Sampling.recommended(generation_config)
         ends = generation_config.get("eos_token_id")
         self._ends = {end for end in (ends if isinstance(ends, list) else [ends]) if isinstance(end, int)}
-        end_of_text = self.tokenizer.token_to_id(self.template.special_tokens.get("eos_token", ""))
-        self.text_ends = frozenset({*self._ends, end_of_text} - {None})
+        self.text_ends = frozenset({*self._ends, *self._encoder.end_of_text()})
         """The tokens that end a plain text."""
         self._positions = positions_of(pretrained)
         added = self.tokenizer.get_added_tokens_decoder().values()

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from functools import partial
 
 import msgspec
@@ -23,10 +23,13 @@ from gossamer.training.inner.scoring.passages import BytePassages
 from gossamer.training.inner.scoring.scorer import Scores, TextScorer
 from gossamer.training.inner.tasks import Task
 from gossamer.training.models.forward.packed_inputs import PackedInputs
+from gossamer.training.models.streaming.loading import stream_of
 from gossamer.training.outer.averaging import weights_hash
 
 ENTRIES_MAX = 128
 REMEMBERED_MAX = 16
+COMPARED_TOKENS = 8192
+"""Two bases are compared on about this many, because every batch reads the whole original model from disk."""
 
 
 class DocumentLosses(msgspec.Struct, frozen=True):
@@ -53,6 +56,14 @@ class DocumentLosses(msgspec.Struct, frozen=True):
         return sum(scores.bits) / sum(scores.sizes) if scores and any(scores.sizes) else None
 
 
+class BaseLosses(msgspec.Struct, frozen=True):
+    """The mean loss of the same adapters on a base model in 4 bits, and on its original weights."""
+
+    rounded: float
+    original: float
+    targets: int
+
+
 class HeldOutScorer:
     """Remembers its latest results, so that a run's result repeats none of the passes that the node has made."""
 
@@ -77,6 +88,24 @@ class HeldOutScorer:
     def score(self, weights: Mapping[str, Tensor], sample: Sample, context: int) -> Scores:
         """Score other data than the run's. Raises GossamerError."""
         return self._text_scorer(context).score_sample(weights, sample)
+
+    def compare_bases(self, weights: Mapping[str, Tensor]) -> BaseLosses:
+        """The task must hold its base model in 4 bits. Raises GossamerError."""
+        require_held_out(self.task)
+        stream, runner = stream_of(self.task.model), self._runner
+        assert stream is not None
+
+        @torch.inference_mode()
+        def measure() -> BaseLosses:
+            on_device = {name: tensor.to(self.task.device) for name, tensor in weights.items()}
+            batches = list(_first_batches(self.task.held_out(None), COMPARED_TOKENS))
+            rounded = self._score(on_device, HeldOutSource(iter(batches)))
+            with stream.reader.unrounded():
+                original = self._score(on_device, HeldOutSource(iter(batches)))
+            return BaseLosses(rounded.mean, original.mean, sum(rounded.counts))
+
+        with explain_out_of_memory("comparing the bases", remedy="free the device's memory, and try again"):
+            return runner.within_memory(measure, is_evaluation=True) if runner else measure()
 
     def _text_scorer(self, context: int) -> TextScorer:
         task = self.task
@@ -131,6 +160,14 @@ class HeldOutScorer:
             documents = torch.stack([pieces.sum(0) for pieces in by_document])
         entries = [part.sum(0).tolist() for part in documents.tensor_split(min(ENTRIES_MAX, len(documents)))]
         return DocumentLosses([loss for loss, _ in entries], [round(count) for _, count in entries], overlap)
+
+
+def _first_batches(batches: Iterable[Batch], tokens: int) -> Iterator[Batch]:
+    for inputs, targets in batches:
+        assert isinstance(inputs, PackedInputs)
+        yield inputs, targets
+        if (tokens := tokens - inputs.tokens.numel()) <= 0:
+            return
 
 
 def _by_document(task: Task, weights: dict[str, Tensor], batch: Batch) -> Tensor:

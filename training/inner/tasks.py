@@ -128,7 +128,7 @@ def member_task(
     and also its other files unless ``pretrained`` has them.
     """
     if pretrained is None and folder is not None and isinstance(spec.model, HuggingFaceSpec):
-        pretrained = Pretrained.read(folder)
+        pretrained = Pretrained.read(folder).for_run(spec.model)
     return build_task(
         spec,
         data,

@@ -1,4 +1,4 @@
-"""Derives what a model from scratch says about itself, because its config was written for another model."""
+"""Derives what a trained model says about itself. The config of one from scratch was written for another model."""
 
 from __future__ import annotations
 
@@ -17,8 +17,8 @@ from gossamer.training.models.definition.pretrained_config import (
     PretrainedError,
     as_json,
 )
-from gossamer.training.models.pretrained import GENERATION_CONFIG, TOKENIZER_CONFIG, Pretrained
-from gossamer.training.models.templates.chat_templates import TEMPLATE_FILE, ChatTemplate
+from gossamer.training.models.pretrained import GENERATION_CONFIG, Pretrained
+from gossamer.training.models.templates.chat_templates import TEMPLATE_FILE, UNLEARNED, ChatTemplate
 
 _POSITIONS = "max_position_embeddings"
 _DERIVED_KEYS = (
@@ -52,8 +52,16 @@ def as_trained(model: Pretrained, *, context: int, is_new: bool, chats: bool) ->
     if is_new:
         model = with_own_special_ids(model if chats else _without_chat_template(model))
         return _with_context(model, context)
-    earlier = trained_context(model)
+    earlier, model = trained_context(model), with_template_marked(model, is_learned=chats)
     return _with_context(model, context) if earlier and context > earlier else model
+
+
+def with_template_marked(model: Pretrained, *, is_learned: bool) -> Pretrained:
+    """Record whether ``model`` has learned its own chat template, if it has one."""
+    template = ChatTemplate.of(model.extra_files, end=None)
+    if not template.is_own or template.may_be_learned == is_learned:
+        return model
+    return model.with_settings({UNLEARNED: None if is_learned else True})
 
 
 def with_untied_head(model: Pretrained) -> Pretrained:
@@ -124,19 +132,14 @@ def _needs_padding_id(fields: dict[str, Any]) -> bool:
 
 def _without_chat_template(model: Pretrained) -> Pretrained:
     files = {name: text for name, text in model.extra_files.items() if name != TEMPLATE_FILE}
-    settings = json.loads(files.get(TOKENIZER_CONFIG, "{}"))
-    settings.pop("chat_template", None)
-    return replace(model, extra_files=files | {TOKENIZER_CONFIG: as_json(settings)})
+    return replace(model, extra_files=files).with_settings({"chat_template": None})
 
 
 def _with_context(model: Pretrained, context: int) -> Pretrained:
     fields = json.loads(model.config) | {TRAINED_CONTEXT: context}
     if positions := _adjustable_positions(fields, context):
         fields = {TRAINABLE_CONTEXT: positions} | fields | {_POSITIONS: context}
-    settings = json.loads(model.extra_files.get(TOKENIZER_CONFIG, "{}")) | {"model_max_length": context}
-    return replace(
-        model, config=as_json(fields), extra_files={**model.extra_files, TOKENIZER_CONFIG: as_json(settings)}
-    )
+    return replace(model, config=as_json(fields)).with_settings({"model_max_length": context})
 
 
 def _adjustable_positions(fields: dict[str, Any], context: int) -> int | None:

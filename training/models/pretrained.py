@@ -14,7 +14,7 @@ import json
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 from pathlib import Path
-from typing import Annotated, Any
+from typing import Annotated, Any, NamedTuple
 
 import msgspec
 import torch
@@ -42,7 +42,7 @@ from gossamer.training.models.formats.base_weights import Shapes, shapes_of
 from gossamer.training.models.forward.packed_inputs import take_packed_inputs
 from gossamer.training.models.loading import pretrained_weights
 from gossamer.training.models.loading.adapter_folder import model_folder
-from gossamer.training.spec.models import MODEL_FILES_BYTES_MAX, LoraSpec
+from gossamer.training.spec.models import MODEL_FILES_BYTES_MAX, HuggingFaceSpec, LoraSpec, ModelSpec
 
 TOKENIZER = "tokenizer.json"
 
@@ -72,6 +72,9 @@ RESIZE = (
 
 EXTRA_FILES_KEY = "gossamer"
 
+TEXT_END = "gossamer_text_end_token"
+"""A key of tokenizer_config.json: the token that ends a plain text instead of ``eos_token``."""
+
 SEGMENT_BYTES = 64 << 20
 """Weight files are transferred in segments of this size, one blob each. The last may be shorter."""
 
@@ -85,6 +88,13 @@ class WeightsFile(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fiel
     def __post_init__(self) -> None:
         if len(self.segments) != -(-self.size // SEGMENT_BYTES):
             raise ValueError(f"{self.name} has {self.size:,} bytes in {len(self.segments):,} segments")
+
+
+class TextTokens(NamedTuple):
+    """The tokens around a plain text. None stands for those of the tokenizer."""
+
+    start: str | None = None
+    end: str | None = None
 
 
 class _Files(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
@@ -149,6 +159,38 @@ class Pretrained:
         pretrained = replace(self, extra_files=extra, attachments=read_attachments(base))
         pretrained._check_size(directory, fix="remove model.attachments from the run spec")
         return pretrained
+
+    def for_run(self, model: ModelSpec) -> Pretrained:
+        """Return the files as the spec of a run changes them. Raises PretrainedError."""
+        assert isinstance(model, HuggingFaceSpec)
+        return self.with_text_tokens(TextTokens(model.text_start or None, model.text_end or None))
+
+    def with_text_tokens(self, tokens: TextTokens) -> Pretrained:
+        """Write ``tokens`` into the files, so that exports use them too. Raises PretrainedError."""
+        result = self
+        if tokens.start:
+            tokenizer = _starting_with(self.tokenizer, tokens.start, self._id_of(tokens.start))
+            result = replace(self, tokenizer=tokenizer).with_settings({"add_bos_token": None})
+        if tokens.end:
+            self._id_of(tokens.end)
+            result = result.with_settings({TEXT_END: tokens.end})
+        return result
+
+    def with_settings(self, changes: Mapping[str, object]) -> Pretrained:
+        """Change keys of tokenizer_config.json. None removes a key."""
+        settings = json.loads(self.extra_files.get(TOKENIZER_CONFIG, "{}")) | dict(changes)
+        kept = {key: value for key, value in settings.items() if value is not None or key not in changes}
+        return replace(self, extra_files={**self.extra_files, TOKENIZER_CONFIG: as_json(kept)})
+
+    def _id_of(self, token: str) -> int:
+        number: int | None = self.open_tokenizer().token_to_id(token)
+        if number is None:
+            raise PretrainedError(
+                f"the model has no token {token[:80]!r}",
+                why="model.text_start and model.text_end each name one token",
+                fix=f"spell it as in {TOKENIZER}, or remove that key from the run spec",
+            )
+        return number
 
     def _check_size(self, directory: Path, *, fix: str) -> None:
         if (size := len(self.to_bytes())) > MODEL_FILES_BYTES_MAX:
@@ -362,3 +404,20 @@ def _read_text(file: Path, *, why: str, fix: str) -> str:
         raise unreadable(file, error) from error
     except ValueError as error:
         raise unusable(str(file), f"it is not text: {error}", fix=COPY_AGAIN) from error
+
+
+def _starting_with(tokenizer: str, token: str, number: int) -> str:
+    """Return a tokenizer that puts ``token``, and no other special token, before every text."""
+    fields = json.loads(tokenizer)
+    own = fields.get("post_processor") or {"processors": []}
+    kept = [each for each in own.get("processors", [own]) if each["type"] == "ByteLevel"]
+    start = {"SpecialToken": {"id": token, "type_id": 0}}
+    first, second = ({"Sequence": {"id": name, "type_id": 0}} for name in "AB")
+    template = {
+        "type": "TemplateProcessing",
+        "single": [start, first],
+        "pair": [start, first, start, second],
+        "special_tokens": {token: {"id": token, "ids": [number], "tokens": [token]}},
+    }
+    fields["post_processor"] = {"type": "Sequence", "processors": [*kept, template]} if kept else template
+    return json.dumps(fields, ensure_ascii=False, separators=(",", ":"))

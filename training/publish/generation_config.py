@@ -27,12 +27,8 @@ def base_settings(pretrained: Pretrained) -> dict[str, Any]:
 
 def stop_tokens(pretrained: Pretrained, encoder: ModelEncoder, *, chats: bool) -> list[int]:
     """Return the ids that end generation: those that training taught, then the base model's own."""
-    if chats:
-        taught = list(encoder.end_of_turn())
-    else:
-        taught = [encoder.tokenizer.token_to_id(encoder.template.special_tokens.get("eos_token", ""))]
-    ids = [*taught, *_as_ids(base_settings(pretrained).get("eos_token_id"))]
-    return list(dict.fromkeys(token for token in ids if token is not None))
+    taught = encoder.end_of_turn() if chats else encoder.end_of_text()
+    return list(dict.fromkeys([*taught, *_as_ids(base_settings(pretrained).get("eos_token_id"))]))
 
 
 def generation_config(pretrained: Pretrained, stops: list[int]) -> str:

@@ -163,6 +163,7 @@ def write_card(
     if adapter:
         example = _peft_example(model, base)
     notes = [_WITH_BASE] if base.is_included else []
+    notes += [f"{ROWS_WARNING}."] if adapter and model.lora and model.lora.trains_embeddings else []
     notes += [_PLAIN_COMPLETIONS] if is_plain else []
     if missing := card.record.finished_without:
         notes.append(f"The exporting member {_escaped(apart_text(missing))}.")
@@ -197,6 +198,10 @@ def write_card(
 ```
 {sections}"""
 
+
+ROWS_WARNING = (
+    "SGLang silently ignores the trained embeddings of these adapters, and vLLM and llama.cpp refuse them"
+)
 
 _PLAIN_COMPLETIONS = (
     "Prompts and completions were trained as plain text, so pass a prompt without the chat template."

@@ -65,11 +65,13 @@ def write_model(
     card: ModelCard,
     dtype: torch.dtype | None = None,
     has_base: bool = True,
+    rounded: bool = False,
 ) -> WrittenModel:
     """Export the model of ``task`` with the trained ``weights`` to ``folder``.
 
     A LoRA model exports only its adapters unless ``merged``. A full model is stored as ``dtype``, by default
-    the base model's. ``has_base`` is false if the base model's weights are lost. Raises GossamerError or OSError.
+    the base model's. ``has_base`` is false if the base model's weights are lost. See ``tuned_tensors`` for
+    ``rounded``. Raises GossamerError or OSError.
     """
     if not isinstance(task, TunedModel):
         raise ModelFolderError(
@@ -96,7 +98,7 @@ def write_model(
         if adapter:
             _write_adapter(staging, task, weights, includes_base=includes_base)
         else:
-            _write_full_model(staging, task, weights, dtype)
+            _write_full_model(staging, task, weights, dtype, rounded=rounded)
         base = BaseModel(
             _base_folder(task), License.of(task.files()).fields, is_multimodal(task.model), includes_base
         )
@@ -161,12 +163,13 @@ def _make_reproducible(adapter_config: Path) -> None:
 
 
 def _write_full_model(
-    folder: Path, task: TunedModel, weights: Mapping[str, Tensor], dtype: torch.dtype | None
+    folder: Path, task: TunedModel, weights: Mapping[str, Tensor], dtype: torch.dtype | None, *, rounded: bool
 ) -> None:
     write_text(folder / CONFIG, without_paths(tuned_config(task, dtype)))
     layout = tuned_layout(task, weights, dtype)
     check_free_space(folder.parent, sum(tensor.nbytes for tensor in layout.values()))
-    write_shards(folder, layout, tuned_tensors(task, weights, dtype, in_blocks=True), file_bytes=FILE_BYTES)
+    tensors = tuned_tensors(task, weights, dtype, in_blocks=True, rounded=rounded)
+    write_shards(folder, layout, tensors, file_bytes=FILE_BYTES)
 
 
 def check_base_not_overwritten(out: Path, task: TunedModel) -> None:

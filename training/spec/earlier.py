@@ -93,3 +93,5 @@ class EarlierSpec(Section, frozen=True):
     """The members that have trained the most."""
     private_runs: Annotated[tuple[PrivateRun, ...], Meta(max_length=CONTINUED_RUNS_MAX)] | UnsetType = UNSET
     """All earlier runs with differential privacy, oldest first. Omitted if there are none."""
+    conversations: Literal[True] | UnsetType = UNSET
+    """An earlier run has taught the model its chat template."""

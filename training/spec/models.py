@@ -142,6 +142,7 @@ class LoraSpec(Section, frozen=True):
 
 
 HubModelName: TypeAlias = Annotated[str, Meta(pattern=r"^[A-Za-z0-9][\w.-]*(/[\w.-]+)?\Z", max_length=128)]
+TokenText: TypeAlias = Annotated[str, Meta(min_length=1, max_length=128)]
 
 
 class HuggingFaceSpec(Section, frozen=True, kw_only=True, tag_field="kind", tag="huggingface"):
@@ -175,6 +176,14 @@ class HuggingFaceSpec(Section, frozen=True, kw_only=True, tag_field="kind", tag=
     attachments: bool | UnsetType = UNSET
     """Send the model's license, `tokenizer.model`, processor configs and separate chat template for tools to all
     members. `train new` sets it if the model has such files. Off if omitted.
+    """
+    text_start: TokenText | UnsetType = UNSET
+    """The token before every plain text, instead of what the tokenizer adds. The plan sets it if the model needs one
+    that its tokenizer leaves out, such as Gemma's `<bos>`.
+    """
+    text_end: TokenText | UnsetType = UNSET
+    """The token after every plain text, instead of the tokenizer's end token. For an instruct model, the plan sets
+    the one of its pretraining, such as `<|endoftext|>`.
     """
     from_scratch: Literal[True] | UnsetType = UNSET
     """Take only the model's config and tokenizer. Each member draws the same random weights from `seed`.

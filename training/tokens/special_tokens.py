@@ -80,6 +80,8 @@ def _untrained(spec: RunSpec, encoder: ModelEncoder, rows: EmbeddingRows) -> lis
         inputs.update(added.keys() & document.tokens.tolist())
         targets.update(added.keys() & document.tokens[document.loss_mask].tolist())
     found = rows.untrained(inputs, targets)
+    if encoder.template.is_unlearned:  # A run on text has moved their rows, which then look trained.
+        found |= {number for number in inputs if added[number] in encoder.template.text}
     if found and isinstance(spec.data, JsonlDataSpec):
         # The model has never seen its template, so the tokens for tools and reasoning may be new to it too.
         template = encoder.template.text + encoder.template.tool_text

@@ -27,7 +27,7 @@ from gossamer.training.data.documents import (
     Text,
     TokenizedDocument,
 )
-from gossamer.training.models.pretrained import Pretrained
+from gossamer.training.models.pretrained import TEXT_END, Pretrained
 from gossamer.training.models.templates.chat_templates import ChatTemplate, Renderer
 from gossamer.training.models.templates.conversation_text import ANSWER, CALL, QUESTION, Rendered
 from gossamer.training.models.templates.prompt_style import PromptStyle, style_of, trained_template
@@ -44,6 +44,7 @@ CONVERSATION_CHUNK_CHARS = 1 << 20
 """A cut can change the tokens next to it, so conversations are cut only if they exceed any model's context."""
 
 Tokens = NDArray[np.int32]
+_NO_TOKENS = np.empty(0, np.int32)
 
 
 class _Marked(NamedTuple):
@@ -51,7 +52,7 @@ class _Marked(NamedTuple):
     loss_ranges: Sequence[tuple[int, int]]
     begins: bool
     """True to prepend the tokenizer's prefix tokens. A chat template writes them itself."""
-    ends: bool
+    end: Tokens
     chunk_chars: int = CHUNK_CHARS
 
 
@@ -69,7 +70,9 @@ class ModelEncoder:
         self._plain_completions = plain_completions
         self._added = self.tokenizer.get_added_tokens_decoder()
         self._begin = self._tokens_before_text()
-        self._end = self._token_after_text()
+        self.text_end = self.template.special_tokens.get(TEXT_END, self._end_text)
+        """The token after a plain text. Answers and completions end in the tokenizer's own end token."""
+        self._end, self._after_text = self._ids_of(self._end_text), self._ids_of(self.text_end)
         begin = self._begin[-1:].tolist() or [
             self.tokenizer.token_to_id(self.template.special_tokens.get("bos_token", ""))
         ]
@@ -178,7 +181,11 @@ class ModelEncoder:
             if token in end or (token in self._added and self._added[token].content.strip())
         ]
         after_call = [token for token in call[-1:] if token in self._added and self._added[token].special]
-        return tuple(dict.fromkeys([*after_answer[-1:], *after_call, *end]))
+        return tuple(dict.fromkeys([*after_answer[-1:], *after_call, *self.end_of_text()]))
+
+    def end_of_text(self) -> tuple[int, ...]:
+        """Return the tokens that end a completion and a plain text."""
+        return tuple(dict.fromkeys([*self._end.tolist(), *self._after_text.tolist()]))
 
     def _as_turns(self, document: Document) -> Document:
         if not isinstance(document, Completion) or not self.template.is_own:
@@ -217,16 +224,17 @@ class ModelEncoder:
             for sample in document.samples:
                 extra = self._extra_begin(sample.text)
                 answers = [(start - extra, end - extra) for start, end in sample.answers]
-                yield _Marked(sample.text[extra:], answers, False, False, CONVERSATION_CHUNK_CHARS)
+                yield _Marked(sample.text[extra:], answers, False, _NO_TOKENS, CONVERSATION_CHUNK_CHARS)
             return
         if isinstance(document, Text):
-            prompt, text, ends = "", document.text, document.ends
+            prompt, text, end_tokens = "", document.text, self._after_text if document.ends else _NO_TOKENS
         else:
-            prompt, text, ends = document.prompt, document.prompt + document.completion, True
+            prompt, text, end_tokens = document.prompt, document.prompt + document.completion, self._end
         # Text that was formatted with a chat template beforehand already has its start and end tokens.
         has_begin = bool(self._begin_text) and text.startswith(self._begin_text)
-        has_end = bool(self._single_end_text) and text.rstrip().endswith(self._single_end_text, len(prompt))
-        yield _Marked(text, [(len(prompt), len(text))], not has_begin, ends and not has_end)
+        ends = tuple(filter(None, (self._single_end_text, self._added_text(end_tokens.tolist()))))
+        has_end = text.rstrip().endswith(ends, len(prompt))
+        yield _Marked(text, [(len(prompt), len(text))], not has_begin, _NO_TOKENS if has_end else end_tokens)
 
     def _extra_begin(self, text: str) -> int:
         """Return the length of the start token if ``text`` begins with two, and otherwise 0."""
@@ -245,8 +253,8 @@ class ModelEncoder:
             parts = [next(encoded) for _ in chunks]
             if text.begins:
                 parts.insert(0, _all(self._begin, in_loss=False))
-            if text.ends:
-                parts.append(_all(self._end, in_loss=True))
+            if len(text.end):
+                parts.append(_all(text.end, in_loss=True))
             yield (
                 parts[0]
                 if len(parts) == 1
@@ -276,8 +284,8 @@ class ModelEncoder:
     def _end_text(self) -> str:
         return self.template.special_tokens.get("eos_token", "")
 
-    def _token_after_text(self) -> Tokens:
-        number = self.tokenizer.token_to_id(self._end_text)
+    def _ids_of(self, token: str) -> Tokens:
+        number = self.tokenizer.token_to_id(token)
         return np.array([] if number is None else [number], np.int32)
 
 

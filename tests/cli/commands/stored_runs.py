@@ -12,6 +12,7 @@ from gossamer.node.base.base import pack_model, spec_based_on
 from gossamer.node.downloads.files import ModelFolder
 from gossamer.node.home.disk import LocalDisk
 from gossamer.node.home.folder import SPEC_FILE, Home
+from gossamer.node.runs.trained_precision import remember_precision
 from gossamer.node.state.checkpoints import Checkpoints
 from gossamer.node.state.persistent_state import STATE_FILE, NodeState
 from gossamer.training.data.batches.corpus import Corpus
@@ -19,6 +20,7 @@ from gossamer.training.data.loading.location import DataLocation
 from gossamer.training.inner.language_task import LanguageTask
 from gossamer.training.inner.trainer import Trainer
 from gossamer.training.models.pretrained import Pretrained
+from gossamer.training.models.streaming.loading import RESIDENT_FP32
 from gossamer.training.outer.averaging import weights_hash
 from gossamer.training.spec.models import GptSpec
 from gossamer.training.spec.run_spec import RunSpec, canonical_bytes, parse_run_spec, run_id
@@ -27,14 +29,15 @@ from tests.cli.fake_node import MERGE
 from tests.training.tiny_models import TUNED
 
 
-def store_text_run(home, base):
+def store_text_run(home, base, sections="[model.lora]\nrank = 2\n", *, steps=1, frozen=RESIDENT_FP32):
+    """Return the trainer, which has read the folder ``texts`` next to ``base``."""
     data = base.with_name("texts")
     data.mkdir()
     for number in range(20):
         (data / f"{number}.txt").write_text(f"file {number} line {number}\n" * 20)
 
     async def store_run():
-        spec = await spec_based_on(parse_run_spec(TUNED + "[model.lora]\nrank = 2\n"), base)
+        spec = await spec_based_on(parse_run_spec(TUNED + sections), base)
         run, packed = run_id(spec), await pack_model(base, Pretrained.read(base))
         home.run_folder(run).mkdir(parents=True)
         disk = LocalDisk(home.run_folder(run))
@@ -42,14 +45,18 @@ def store_text_run(home, base):
         await ModelFolder(home.run_folder(run), store).fill_from_local(packed, own=base, elsewhere=[])
         await store.put(packed.to_bytes(), owner="base", sync=True)
         location, cpu = DataLocation(data), torch.device("cpu")
-        task = LanguageTask(spec, packed, location, part=None, seed=b"s", device=cpu, folder=base)
+        task = LanguageTask(
+            spec, packed, location, part=None, seed=b"s", device=cpu, folder=base, frozen=frozen
+        )
         learner = Trainer(spec, task, run=run, peer="me")
-        learner.run_slice(1)
+        learner.run_slice(steps)
+        remember_precision(home.run_folder(run), "cpu", frozen.dtype)
         await disk.write_atomic(SPEC_FILE, canonical_bytes(spec))
         await Checkpoints(disk).save(learner.step, learner.save())
         home.remember_run(run)
+        return learner
 
-    trio.run(store_run)
+    return trio.run(store_run)
 
 
 OLD = RunSpec(name="notes", train=TrainSpec(steps=20))

@@ -154,6 +154,17 @@ def test_a_quantized_checkpoint_is_streamed_and_merged(quantized, tmp_path):
     assert relative_error(logits, load(quantized)(TOKENS).logits.float()) > 0.2
 
 
+@pytest.mark.parametrize("options", [{}, {"stream_from": "disk", "fast_paths": True}])
+def test_adapters_are_compared_on_the_rounded_and_the_original_weights(base, options):
+    run = run_on(base)
+    trainer = run.trainer("cpu", rows=1, base_dtype="nf4", autocast="bf16", **options)
+    weights = trainer.layout.views(0.1 * torch.randn_like(trainer.read()))
+    losses = trainer.scorer.compare_bases(weights)
+    original = run.trainer("cpu", base_dtype="bf16", autocast="bf16").scorer.losses(weights).mean
+    assert losses.rounded == pytest.approx(trainer.scorer.losses(weights).mean, abs=1e-6)
+    assert 5 * abs(losses.original - original) < abs(losses.rounded - original)
+
+
 def with_state(tensors, **changes):
     state = json.loads(tensors[STATE].numpy().tobytes()) | changes
     return tensors | {STATE: torch.tensor(list(json.dumps(state).encode()), dtype=torch.uint8)}

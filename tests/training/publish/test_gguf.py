@@ -213,7 +213,7 @@ def test_failed_export_leaves_the_earlier_file(tmp_path, plain, monkeypatch):
         with pytest.raises(GossamerError, match="another export is writing"):
             write_gguf(out, *plain, name="parrots", run="ab12")
     tensors = list(export.tuned_tensors(*plain))
-    monkeypatch.setattr(export, "tuned_tensors", lambda *_: tensors[:-1])
+    monkeypatch.setattr(export, "tuned_tensors", lambda *_, **__: tensors[:-1])
     with pytest.raises(GgufError) as incomplete:
         write_gguf(out, *plain, name="parrots", run="ab12")
     assert "output_norm.weight" in incomplete.value.why
@@ -365,3 +365,9 @@ def test_license_text_cannot_add_modelfile_commands(tmp_path):
         value = written.partition("LICENSE ")[2]
         assert value.startswith('"""')
         assert value.index('"""', 3) == len(value) - len('"""\n')
+
+
+@pytest.mark.parametrize("template", ["", TEMPLATE], ids=["base", "instruct"])
+def test_gemma_4_gets_a_modelfile_only_if_it_knows_its_own_chat_format(tmp_path, template):
+    model, _ = exported(tmp_path, "gemma4", template=template)
+    assert model.with_suffix(".Modelfile").exists() == bool(template)

@@ -45,12 +45,12 @@ class TokenPassages:
     def __init__(self, encoder: ModelEncoder) -> None:
         self._encoder = encoder
         self._tokenizer = tokenizer = encoder.tokenizer
-        begin, self._end = (
+        begin, end = (
             tokenizer.token_to_id(encoder.template.special_tokens.get(name, ""))
             for name in ("bos_token", "eos_token")
         )
         self._start = encoder.beginning("")
-        stand_in = [each for each in (begin, self._end) if each is not None] or encoder.beginning("\n") or [0]
+        stand_in = [each for each in (begin, end) if each is not None] or encoder.beginning("\n") or [0]
         self._before_text = self._start or stand_in[:1]
 
     def texts(self, texts: Sequence[str]) -> list[Passage]:
@@ -86,7 +86,7 @@ class TokenPassages:
             prompt = tokens[~mask][0 if self._start else 1 :]
             if set(prompt.tolist()) <= set(self._start):
                 ids = (tokens[mask] if self._start else tokens).tolist()
-                ids = ids[:-1] if ids[-1] == self._end else ids
+                ids = ids[:-1] if ids[-1] in self._encoder.end_of_text() else ids
                 texts.append(self._tokenizer.decode(ids, skip_special_tokens=False))
             else:
                 spans = np.split(tokens, np.flatnonzero(np.diff(mask)) + 1)[1::2]

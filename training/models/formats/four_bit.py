@@ -110,7 +110,7 @@ class Linear4bit(nn.Linear):
 
     def quantize(self, weight: Tensor) -> dict[str, Tensor]:
         """Return the values of the quantized parameters for the original layer's ``weight``."""
-        matrix = (weight.T if self._is_transposed else weight).contiguous()
+        matrix = (weight.T if self._is_transposed else weight).to(torch.bfloat16).contiguous()
         packed, state = library().quantize_4bit(
             matrix,
             blocksize=self.format.blocksize,
@@ -124,6 +124,19 @@ class Linear4bit(nn.Linear):
             "nested_quant_map": state.state2.code,
             "nested_offset": state.offset.view(1),
         }
+
+    def rounded(self, weight: Tensor) -> Tensor:
+        """Return the fp32 values that this layer has instead of the original layer's ``weight``."""
+        matrix = self.format.dequantize(self.quantize(weight), torch.float32)
+        return matrix.T if self._is_transposed else matrix
+
+    def forward_with(self, weight: Tensor, input: Tensor) -> Tensor:
+        """Compute what the original layer does with ``weight``."""
+        matrix = (weight.T if self._is_transposed else weight).to(
+            input.device, self.compute_dtype or input.dtype
+        )
+        output = F.linear(input.to(matrix.dtype), matrix)
+        return (output if self.bias is None else output + self.bias).to(input.dtype)
 
     def forward(self, input: Tensor) -> Tensor:
         parts, device = [getattr(self, name) for name in self.part_names], input.device.type

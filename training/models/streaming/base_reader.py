@@ -8,7 +8,8 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
-from functools import cached_property
+from contextlib import contextmanager
+from functools import cached_property, partial
 from pathlib import Path
 from typing import Any, TypeAlias
 
@@ -116,6 +117,27 @@ class BaseReader:
                 if packed.keys() >= set(source.keys) and self._four_bit.keys().isdisjoint(source.names)
             }
 
+    @contextmanager
+    def unrounded(self) -> Iterator[None]:
+        """Meanwhile, the 4-bit layers read their original weights for every call, except in copies of the model."""
+
+        def forward(name: str, inputs: Tensor) -> Tensor:
+            weight = self._sources[name].loaded(self.checkpoint.tensors)[name][...]
+            return self._four_bit[name].forward_with(weight, inputs)
+
+        for name, layer in self._four_bit.items():
+            vars(layer)["forward"] = partial(forward, name)
+        try:
+            yield
+        finally:
+            for layer in self._four_bit.values():
+                del vars(layer)["forward"]
+
+    def roundings(self) -> dict[str, Callable[[Tensor], Tensor]]:
+        """Return the function that rounds each weight that is held in 4 bits, by its name."""
+        layer_at = self._skeleton.get_submodule
+        return {f"{path}.weight": Linear4bit(layer_at(path), None).rounded for path in self.four_bit_layers()}
+
     def readable_parameters(self, module: nn.Module) -> list[nn.Parameter]:
         return [each for each in module.parameters() if self._names.get(each) in self._sources]
 
@@ -169,7 +191,7 @@ class BaseReader:
             if isinstance(value, StoredFourBit):
                 parts = value.parts
             else:
-                parts = layer.quantize(value[...].to(self._quantizing_device, torch.bfloat16))
+                parts = layer.quantize(value[...].to(self._quantizing_device))
             for part, values in parts.items():
                 yield self._parameters[f"{name.removesuffix('weight')}{part}"], values
 

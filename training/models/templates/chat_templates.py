@@ -28,6 +28,8 @@ from gossamer.training.models.templates.conversation_text import Refusal, Render
 from gossamer.training.models.templates.template_process import Form, RenderRequest, TemplateSetup
 
 TEMPLATE_FILE = "chat_template.jinja"
+UNLEARNED = "gossamer_template_unlearned"
+"""A key of tokenizer_config.json: the model has seen only text, and keeps its template for a later fine-tune."""
 
 PLAIN_TEMPLATE = """\
 {%- for message in messages %}
@@ -68,6 +70,11 @@ class ChatTemplate:
     is_own: bool
     tool_text: str = ""
     """The template named ``tool_use``, which replaces ``text`` for conversations that define tools."""
+    is_unlearned: bool = False
+
+    @property
+    def may_be_learned(self) -> bool:
+        return self.is_own and not self.is_unlearned
 
     @classmethod
     def of(cls, extra_files: Mapping[str, str], *, end: str | None) -> ChatTemplate:
@@ -84,9 +91,8 @@ class ChatTemplate:
                 f"it has {length:,} characters; the limit is {TEMPLATE_CHARS_MAX:,}",
                 fix=f"write a shorter one to {TEMPLATE_FILE} in the model's directory",
             )
-        return cls(
-            own or PLAIN_TEMPLATE, {name: text for name, text in tokens.items() if text}, bool(own), tool_text
-        )
+        special = {name: text for name, text in tokens.items() if text}
+        return cls(own or PLAIN_TEMPLATE, special, bool(own), tool_text, settings.get(UNLEARNED) is True)
 
 
 class Renderer:

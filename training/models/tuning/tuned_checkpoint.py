@@ -25,6 +25,7 @@ from gossamer.training.models.formats.checkpoint import WEIGHT_DTYPES, LazyTenso
 from gossamer.training.models.formats.weight_files import StoredTensor
 from gossamer.training.models.loading import pretrained_weights
 from gossamer.training.models.loading.checkpoint_keys import Converted, Update, sources_of
+from gossamer.training.models.streaming.base_reader import BaseReader
 from gossamer.training.models.tuning.tuned_model import TunedModel
 
 BLOCK_VALUES = 1 << 22
@@ -58,18 +59,22 @@ def tuned_tensors(
     dtype: torch.dtype | None = None,
     *,
     in_blocks: bool = False,
+    rounded: bool = False,
 ) -> Iterator[tuple[str, Tensor]]:
     """Yield the checkpoint's tensors by key, given the trained ``weights``. Raises PretrainedError.
 
     Weights are converted to ``dtype``; by default each keeps the dtype that it has in the base checkpoint. With
-    ``in_blocks``, large tensors are yielded as consecutive blocks of rows.
+    ``in_blocks``, large tensors are yielded as consecutive blocks of rows. With ``rounded``, the base has the values
+    of its 4-bit form.
     """
     skeleton = huggingface.build(task.pretrained.config, torch.device("meta"))
     if task.folder is None:
         yield from _without_base(skeleton, weights, dtype or torch.float32)
         return
-    updates, applied = _updates(task, weights), set[Update]()
-    with open_checkpoint(task.pretrained.weights_in(task.folder)) as stored:
+    files, updates, applied = task.pretrained.weights_in(task.folder), _updates(task, weights), set[Update]()
+    roundings = BaseReader(task.pretrained.config, files).roundings() if rounded else {}
+    updates |= {name: partial(_rounded_first, each, updates.get(name)) for name, each in roundings.items()}
+    with open_checkpoint(files) as stored:
         for source in sources_of(skeleton, stored):
             own = {name: updates[name] for name in source.names if name in updates}
             applied.update(own.values())
@@ -77,8 +82,9 @@ def tuned_tensors(
                 blocks: Iterable[tuple[str, Tensor]] = source.updated(stored, own).items()
             else:
                 update = own.get(source.names[0])
+                may_split = in_blocks and source.names[0] not in roundings  # A matrix is rounded as a whole.
                 blocks = (
-                    (key, block) for key in source.keys for block in _blocks(stored[key], update, in_blocks)
+                    (key, block) for key in source.keys for block in _blocks(stored[key], update, may_split)
                 )
             for key, block in blocks:
                 yield key, block.to(_exported_dtype(stored[key], dtype)).contiguous()
@@ -137,6 +143,10 @@ def _updates(task: TunedModel, weights: Mapping[str, Tensor]) -> dict[str, Updat
     parameters = dict(task.model.named_parameters(remove_duplicate=False))
     updates = {parameters[name]: partial(_replaced, value) for name, value in weights.items()}
     return {name: updates[parameter] for name, parameter in parameters.items() if parameter in updates}
+
+
+def _rounded_first(rounding: Update, update: Update | None, base: Tensor) -> Tensor:
+    return rounding(base) if update is None else update(rounding(base))
 
 
 def _replaced(value: Tensor, _base: Tensor, rows: slice | EllipsisType = ...) -> Tensor:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from functools import cached_property
+from functools import cached_property, partial
 from pathlib import Path
 from typing import Any
 
@@ -21,6 +21,7 @@ from gossamer.training.models.pretrained import Pretrained
 from gossamer.training.models.streaming.loading import RESIDENT_FP32, BaseDtype, FrozenBase, load_frozen
 from gossamer.training.models.templates.chat_templates import ChatTemplate
 from gossamer.training.models.templates.prompt_style import PromptStyle
+from gossamer.training.models.tuning.learned_template import chats_after
 from gossamer.training.spec.models import HuggingFaceSpec
 from gossamer.training.spec.run_spec import RunSpec
 
@@ -52,13 +53,17 @@ class TunedModel:
         self.prompt_style = prompt_style
         self.base_precision = frozen.dtype if spec.lora else ""
         self.has_plain_template = has_conversations and not template.is_own
-        self.chats = has_conversations or (template.is_own and not spec.is_from_scratch)
-        """True if the model has learned a chat template, in this run or before."""
+        self._chats = partial(chats_after, spec, pretrained, folder, has_conversations=has_conversations)
         self.model = self._build(spec.seed, device, frozen)
 
     @property
     def vocabulary(self) -> int:
         return int(self.model.get_input_embeddings().num_embeddings)
+
+    @cached_property
+    def chats(self) -> bool:
+        """True if the model has learned a chat template, in this run or before. This may read the base's weights."""
+        return self._chats()
 
     @cached_property
     def described(self) -> Pretrained:

@@ -64,11 +64,12 @@ def write_gguf(
     run: str,
     dtype: torch.dtype | None = None,
     quantize: Quantization | None = None,
+    rounded: bool = False,
 ) -> WrittenGguf:
     """Export the whole model with the trained ``weights`` as ``dtype``, by default the base model's.
 
     ``quantize`` is another format for the matrices. Nothing is written if the model cannot be converted.
-    Raises GossamerError or OSError.
+    See ``tuned_tensors`` for ``rounded``. Raises GossamerError or OSError.
     """
     if out.is_dir():
         raise GgufError(
@@ -80,7 +81,7 @@ def write_gguf(
     files = [] if task.folder is None else task.pretrained.weights_in(task.folder)
     dtype = dtype or pretrained_weights.stored_dtype(files)
     base = None if task.spec.name is UNSET else task.spec.name
-    tensors = tuned_tensors(task, weights, dtype)
+    tensors = tuned_tensors(task, weights, dtype, rounded=rounded)
     return conversion.write(
         out,
         Receipt.of_file(out, run),
@@ -119,6 +120,7 @@ class _Conversion:
             self._special = _special_tokens(encoder)
             self._added_bos = _added_bos(encoder, prompt)
             self._chat_template = for_llama_cpp(encoder.template.text, style) if chats else None
+            self._has_own_template = chats and encoder.template.is_own
             self._ollama_template = (
                 self._translate_template(encoder) if chats else modelfile.PLAIN_TEXT_TEMPLATE
             )
@@ -202,6 +204,12 @@ class _Conversion:
             return (
                 path,
                 f"{path} has been edited, or is not from an export of this run, so it is left unchanged",
+            )
+        if self._architecture.name in modelfile.ALWAYS_CHAT and not self._has_own_template:
+            path.unlink(missing_ok=True)
+            return None, (
+                "there is no Modelfile, because Ollama would wrap every prompt in a chat format that this model has"
+                " not learned; use llama.cpp"
             )
         if self._ollama_template is None:
             path.unlink(missing_ok=True)

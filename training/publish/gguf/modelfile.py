@@ -7,6 +7,8 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 
 HEADER = "# Written by Gossamer. If you edit this file, later exports leave it unchanged."
+ALWAYS_CHAT = ("gemma4",)
+"""For these architectures, Ollama's built-in chat format overrides the template of a Modelfile."""
 PLAIN_TEXT_TEMPLATE = "{{ .Prompt }}"
 
 

@@ -65,6 +65,7 @@ async def node_handlers(runtime: Runtime, spec: RunSpec) -> dict[str, Handler]:
         name="",
         attach=Mock(),
         earlier=None,
+        run_folder=Mock(),
     ).handlers()
 
 

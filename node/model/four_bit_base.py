@@ -1,0 +1,50 @@
+"""Chooses the base into which adapters that were trained on 4 bits are merged.
+
+In a long run, they learn to offset the rounding. After a short one, the original weights tend to be better.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from dataclasses import dataclass
+
+import structlog
+
+from gossamer.common.errors import GossamerError
+from gossamer.training.inner.document_losses import BaseLosses
+from gossamer.training.spec.run_spec import RunSpec
+
+log = structlog.get_logger()
+
+
+@dataclass(frozen=True, slots=True)
+class FourBitBase:
+    losses: BaseLosses | None = None
+    obstacle: str = ""
+    """Why there are no ``losses``."""
+
+    @property
+    def is_used(self) -> bool:
+        """Without a comparison, the export is the model that was trained."""
+        return self.losses is None or not self.losses.original < self.losses.rounded
+
+    @property
+    def text(self) -> str:
+        base = "the rounded weights" if self.is_used else "the original weights"
+        merged = f"the adapters were trained on a base model in 4 bits, and are merged into {base}"
+        if self.losses is None:
+            return f"{merged}; the original ones were not tried"
+        return (
+            f"{merged}: the loss on {self.losses.targets:,} held-out tokens is {self.losses.rounded:.4f} with the"
+            f" rounded ones, and {self.losses.original:.4f} with the original ones"
+        )
+
+
+async def choose_base(spec: RunSpec, measure: Callable[[], Awaitable[BaseLosses]]) -> FourBitBase:
+    if spec.privacy:
+        return FourBitBase(obstacle="a private run measures no loss")
+    log.info("comparing the base model in 4 bits with the original", activity=True)
+    try:
+        return FourBitBase(await measure())
+    except GossamerError as error:
+        return FourBitBase(obstacle=error.what)

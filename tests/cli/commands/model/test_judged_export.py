@@ -1,0 +1,139 @@
+"""An export is the model that was trained and judged."""
+
+import io
+import json
+import re
+import shutil
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+import torch
+import transformers
+
+from gossamer.cli.exit_codes import ExitCode
+from gossamer.node.model.four_bit_base import FourBitBase
+from gossamer.p2p.identity.keys import Identity
+from gossamer.training.inner.document_losses import BaseLosses, HeldOutScorer
+from gossamer.training.models.streaming.loading import FrozenBase
+from tests.cli.commands.model.reference_answers import transformers_answer
+from tests.cli.commands.stored_runs import store_text_run
+from tests.devices.runs import relative_error
+from tests.training.models.altered_models import forget_end
+from tests.training.publish import gguf_models
+from tests.training.tiny_models import CHATML, edit_json, save_model
+
+ROWS = '[model.lora]\nrank = 2\ntrain_tokens = ["e"]\n'
+FAST = '[optimizer]\nkind = "adamw"\nlearning_rate = 0.01\nwarmup_steps = 0\n'
+
+
+@pytest.fixture
+def run(gossamer, monkeypatch):
+    def succeeding(*arguments):
+        monkeypatch.setattr(sys, "stdin", io.TextIOWrapper(io.BytesIO()))
+        done = gossamer(*arguments)
+        assert done.code == ExitCode.OK, done.err
+        return done
+
+    return succeeding
+
+
+@pytest.fixture
+def export(run):
+    return lambda *arguments: run("export", "--which", "live", "--out", *arguments)
+
+
+@pytest.fixture
+def chat(run):
+    def reply(*arguments):
+        done = run("chat", "file 7", "--max-tokens", "8", "--temperature", "0", "--json", *arguments)
+        return json.loads(done.out.splitlines()[-1])
+
+    return reply
+
+
+def test_a_base_model_with_an_unlearned_template_continues_text(home, tmp_path, export, chat):
+    model = save_model(base := tmp_path / "base", "llama", chat=CHATML)
+    with torch.no_grad():
+        forget_end(model)
+    model.save_pretrained(base)
+    edit_json(base / "tokenizer_config.json", eos_token="~")
+    trainer = store_text_run(home, base, ROWS.replace('"e"', '"<|im_end|>"') + FAST, steps=20)
+    assert "llama-completion" in export("tuned.gguf").out
+    assert "im_start" not in Path("tuned.Modelfile").read_text()
+    export("whole", "--merged")
+    export("adapters", "--adapters")
+    assert '"role"' not in Path("whole/README.md").read_text()
+    assert Path("whole/chat_template.jinja").read_text() == CHATML
+    plain = len(trainer.task.pretrained.open_tokenizer().encode("file 7").ids)
+    for source in (["--which", "live"], *(["--model", name] for name in ("base", "whole", "adapters"))):
+        assert chat(*source)["prompt_tokens"] == plain
+
+
+def test_trained_rows_are_merged_unless_adapters_are_asked_for(gossamer, home, tmp_path, export):
+    save_model(tmp_path / "base", "llama")
+    store_text_run(home, tmp_path / "base", ROWS)
+    assert "--adapters" in export("whole").out
+    assert not Path("whole/adapter_config.json").exists()
+    assert "SGLang" in export("small", "--adapters").err
+    assert "SGLang" in Path("small/README.md").read_text()
+    assert Path("small/adapter_config.json").exists()
+    assert gossamer("export", "--out", "small.gguf", "--adapters").code == ExitCode.USAGE
+
+
+@pytest.mark.parametrize("kind", ["llama", "gpt2"])
+def test_4_bit_adapters_are_merged_into_the_base_that_suits_them(home, tmp_path, export, monkeypatch, kind):
+    model = save_model(base := tmp_path / "base", kind)
+    for parameter in model.parameters():
+        parameter.data += 0.3 * torch.randn_like(parameter)
+    model.save_pretrained(base)
+    trainer = store_text_run(home, base, ROWS, frozen=FrozenBase("nf4"))
+    weights, tokens = trainer.layout.views(trainer.read()), torch.arange(10, 26)[None]
+    Identity.generate().save(home.identity_file)
+
+    def logits_of(folder):
+        return transformers.AutoModelForCausalLM.from_pretrained(folder)(tokens).logits
+
+    assert "were not tried, because" in export("unmeasured").out
+    monkeypatch.setenv("GOSSAMER_DATA_PATH", str(tmp_path / "texts"))
+    rounded, original = map(float, re.findall(r"\d\.\d{4}", export("chosen").out.partition("\nbase ")[2]))
+    assert rounded == pytest.approx(trainer.scorer.losses(weights).mean, abs=1e-4)
+    assert rounded != original
+    assert f"{original:.4f}" in Path("chosen/README.md").read_text()
+    monkeypatch.setattr(HeldOutScorer, "compare_bases", lambda *_: BaseLosses(2.0, 1.0, 100))
+    export("original")
+    trained, expected = trainer.task.model(tokens).float(), "original" if original < rounded else "unmeasured"
+    assert torch.equal(logits_of("chosen"), logits_of(expected))
+    assert 3 * relative_error(logits_of("unmeasured"), trained) < relative_error(
+        logits_of("original"), trained
+    )
+
+
+@pytest.mark.parametrize(("original", "is_used"), [(2.1, True), (1.9, False), (float("nan"), True)])
+def test_the_original_weights_must_be_better(original, is_used):
+    assert FourBitBase(BaseLosses(2.0, original, 100)).is_used == is_used
+
+
+@pytest.mark.system
+@pytest.mark.skipif(shutil.which("llama-completion") is None, reason="llama.cpp is not installed")
+@pytest.mark.parametrize("is_tied", [True, False])
+def test_transformers_and_llama_cpp_give_the_answer_of_chat(home, tmp_path, export, chat, is_tied):
+    base = tmp_path / "base"
+    gguf_models.save_model(base, "smollm2", template=gguf_models.TEMPLATE, tie_word_embeddings=is_tied)
+    store_text_run(home, base, ROWS.replace('"e"', '"e", "l", "i"') + FAST, steps=10)
+    answer = chat("--which", "live")["text"]
+    assert answer.strip()
+    assert answer != chat("--which", "base")["text"]
+    export("tuned")
+    assert transformers_answer("tuned", "file 7", 8) == answer
+    export("tuned.gguf")
+    options = "-n 8 --temp 0 --jinja -cnv --single-turn --no-display-prompt --threads 1 --device none -c 256"
+    done = subprocess.run(
+        ["llama-completion", "-m", "tuned.gguf", "-p", "file 7", *options.split()],
+        capture_output=True,
+        timeout=120,
+        stdin=subprocess.DEVNULL,
+        check=True,
+    )
+    assert done.stdout.decode(errors="replace").strip() == answer.strip()
