@@ -32,7 +32,8 @@ class Corpus:
 def corpus(language: str) -> Corpus:
     """Return shuffled fortunes without repeats, joined into documents."""
     folder = FORTUNES if language == GENERAL else FORTUNES / language
-    files = [each for each in sorted(folder.glob("*")) if each.is_file() and each.suffix in ("", ".fortunes")]
+    files = [each for each in sorted(folder.glob("*")) if each.is_file() and not each.suffix]
+    files = files or sorted(folder.glob("*.fortunes"))  # The Spanish package names them so.
     if not files:
         sys.exit(f"this benchmark needs text: apt-get install fortunes fortunes-{language}")
     texts = (file.read_text(encoding="utf-8", errors="ignore") for file in files)
