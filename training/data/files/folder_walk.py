@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import stat
 from collections.abc import Iterator
+from functools import lru_cache
 from pathlib import Path
 from typing import NamedTuple
 
@@ -14,6 +15,8 @@ from gossamer.training.data.files.secrets import secret_in
 from gossamer.training.data.read_report import LINKED_FROM_OUTSIDE, ReadReport, SkipReason, printable_name
 
 FILES_MAX = 1_000_000
+REMEMBERED_FILES = 1 << 16
+"""A command plans its reading several times, and this many files are opened only once for that."""
 NODE_FILES = {"identity.key", "testnet.json"}
 """A directory with one of these files is the home of a node or a testnet."""
 IN_HOME = NODE_FILES | {
@@ -145,11 +148,7 @@ class _Walk:
             self._has_ignored = True
             return False
         names = (entry.name, target.name) if target else (entry.name,)
-        if (
-            self._finds_secrets
-            and not is_folder
-            and (secret := secret_in(entry.path, _size(entry.stat()), names))
-        ):
+        if self._finds_secrets and not is_folder and (secret := _secret_of(entry, names)):
             self.report.skip(secret, name)
             return False
         if target and self._names_links and not target.is_relative_to(self._root):
@@ -171,6 +170,17 @@ class _Walk:
                 why="every file is scanned before training starts",
                 fix="pass a folder with fewer files, or put many texts in one .jsonl file",
             )
+
+
+def _secret_of(entry: os.DirEntry[str], names: tuple[str, ...]) -> SkipReason | None:
+    status = entry.stat()
+    version = status.st_ino, status.st_mtime_ns, status.st_ctime_ns
+    return _remembered_secret(os.path.abspath(entry.path), _size(status), names, version)
+
+
+@lru_cache(REMEMBERED_FILES)
+def _remembered_secret(path: str, size: int, names: tuple[str, ...], version: object) -> SkipReason | None:
+    return secret_in(path, size, names)
 
 
 def _found(path: Path, name: str, status: os.stat_result) -> FoundFile:

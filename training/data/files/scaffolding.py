@@ -8,8 +8,9 @@ from pathlib import Path
 
 from gossamer.common.user_text import decode_sample
 from gossamer.training.data.files.encodings import content_head
+from gossamer.training.data.files.folder_walk import REMEMBERED_FILES
 from gossamer.training.data.files.separators import begins_with_separator
-from gossamer.training.data.files.text_files import REMEMBERED_FILES, DataFile, uncompressed_name
+from gossamer.training.data.files.text_files import DataFile, uncompressed_name
 
 PAGES = (".html", ".htm", ".xhtml", ".mhtml")
 MARKUP = (*PAGES, ".xml", ".svg", ".json", ".jsonl", ".ndjson", ".csv", ".tsv")
@@ -38,6 +39,7 @@ def markup_files(files: list[DataFile]) -> list[DataFile]:
     ]
 
 
+@lru_cache(REMEMBERED_FILES)
 def suffix_of(file: DataFile) -> str:
     return file.detected_format or Path(uncompressed_name(file.name).lower()).suffix
 

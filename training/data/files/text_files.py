@@ -26,8 +26,6 @@ from gossamer.training.data.read_report import ReadReport, SkipReason, printable
 
 SECTION_CHARACTERS = 1 << 20
 """Longer files are read as several documents."""
-REMEMBERED_FILES = 1 << 16
-"""A command plans its reading several times, and this many files are opened only once for that."""
 
 _COMPRESSION_SUFFIX = re.compile(r"\.(gz|zstd?|xz|bz2)$", re.IGNORECASE)
 TOKEN_SUFFIXES = (".bin", ".npy", ".ds")

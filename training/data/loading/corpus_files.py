@@ -9,9 +9,9 @@ from functools import lru_cache
 from pathlib import PurePath
 
 from gossamer.training.data.files.encodings import begins_like_text, content_head
+from gossamer.training.data.files.folder_walk import REMEMBERED_FILES
 from gossamer.training.data.files.scaffolding import is_index_table
 from gossamer.training.data.files.text_files import (
-    REMEMBERED_FILES,
     TOKEN_SUFFIXES,
     DataFile,
     uncompressed_name,

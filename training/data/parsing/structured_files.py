@@ -14,6 +14,7 @@ import tempfile
 from collections import Counter
 from collections.abc import Callable, Generator, Iterable, Iterator
 from contextlib import ExitStack, closing, suppress
+from functools import lru_cache
 from itertools import chain, count, islice, zip_longest
 from pathlib import Path
 from typing import Any, BinaryIO, Literal, TextIO, TypeAlias
@@ -21,6 +22,7 @@ from typing import Any, BinaryIO, Literal, TextIO, TypeAlias
 from gossamer.common.errors import Fix
 from gossamer.training.data.documents import Completion, Conversation, DataError, Document, Text
 from gossamer.training.data.files.encodings import BLOCK, READ_ERRORS, is_compressed, open_decompressed
+from gossamer.training.data.files.folder_walk import REMEMBERED_FILES
 from gossamer.training.data.files.text_files import (
     DataFile,
     FileSource,
@@ -215,6 +217,7 @@ class StructuredFiles(FileSource):
         )
 
 
+@lru_cache(REMEMBERED_FILES)
 def format_of(name: str) -> str | None:
     suffixes = Path(name.lower()).suffixes
     while suffixes and suffixes[-1] in EXTRA_SUFFIXES:

@@ -11,7 +11,8 @@ from functools import lru_cache
 from blake3 import blake3
 
 from gossamer.training.data.files.encodings import BLOCK, HEAD_BYTES
-from gossamer.training.data.files.text_files import REMEMBERED_FILES, DataFile
+from gossamer.training.data.files.folder_walk import REMEMBERED_FILES
+from gossamer.training.data.files.text_files import DataFile
 from gossamer.training.data.read_report import ReadProgress
 
 _COPY = "copy|kopie|kopia|kopi|copie|copia|cópia|kopya|копия|копія|副本|コピー|복사본|backup"

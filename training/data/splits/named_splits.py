@@ -5,10 +5,12 @@ from __future__ import annotations
 import json
 import re
 from collections.abc import Callable, Iterator
+from functools import lru_cache
 from pathlib import Path, PurePath
 from typing import Literal, NamedTuple, TypeAlias
 
 from gossamer.training.data.documents import DataError
+from gossamer.training.data.files.folder_walk import REMEMBERED_FILES
 from gossamer.training.data.files.scaffolding import head_of
 from gossamer.training.data.files.text_files import DataFile, uncompressed_name
 from gossamer.training.data.read_report import printable_name
@@ -136,6 +138,7 @@ def _labels(file: DataFile) -> Iterator[Label]:
     return filter(None, map(label_of, PurePath(name).parts))
 
 
+@lru_cache(REMEMBERED_FILES)
 def is_named_like_prose(name: str) -> bool:
     """Corpora also have files without a suffix, or with a split or a shard number in its place."""
     suffix = PurePath(uncompressed_name(name).lower()).suffix
