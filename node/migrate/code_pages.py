@@ -93,7 +93,7 @@ def _was_trained(file: DataFile, location: DataLocation, ledger: Ledger) -> bool
     """Records that are plain ASCII say nothing about the encoding."""
     documents = StructuredFiles(file.path, [file], location.columns).documents(ReadReport(), required=False)
     keys = [key_of(text) for text in map(document_bytes, documents) if not text.isascii()]
-    return any(ledger.accounts_with(np.unique(np.array(keys, np.uint64))))
+    return any(ledger.accounts_with(lambda: np.unique(np.array(keys, np.uint64))))
 
 
 def _digest(source: Source, location: DataLocation, spec: RunSpec, part: tuple[int, int] | None) -> bytes:

@@ -183,7 +183,9 @@ def _plan_private(
     spec = replace(request.usage.apply(spec), train=spec.train)
     spec = with_budget_after(past.spec, spec, request)
     plan = RunPlan(plan_length(spec, request.length, location, model, config, doing=doing))
-    return with_privacy_facts(plan, request, location, model.pretrained) if model and location.path else plan
+    if not (model and location.path):
+        return plan
+    return with_privacy_facts(plan, request, location, inspect_location(location), model.pretrained)
 
 
 def _is_own_data_of(home: Home, past: PastRun, data: Path | None) -> bool:

@@ -37,7 +37,7 @@ from gossamer.training.spec.run_spec import RunSpec
 from gossamer.training.spec.sections import JsonlDataSpec
 from gossamer.training.spec.shared_data import first_share
 from gossamer.training.tokens.dataset import TokenData
-from gossamer.training.tokens.private_records import public_count
+from gossamer.training.tokens.private_records import survey_records
 from gossamer.training.tokens.run_rules import with_run_rules
 from gossamer.training.tokens.shards.byte_encoder import ByteEncoder
 from gossamer.training.tokens.tokenization import ModelEncoder
@@ -72,11 +72,11 @@ def measure_epoch(
     if isinstance(model, MlpSpec):
         return Epoch(len(LabelledData.load(data.path, inputs=model.inputs, classes=model.classes).train))
     location = with_run_rules(data, spec)
+    if spec.privacy and pretrained:
+        return _private_epoch(spec, location, pretrained, folder)
     measure = partial(_measure_source, spec, pretrained=pretrained, folder=folder, read_all=read_all)
     others = [measure(each.source, each.location).sequences for each in location.mixed]
     first = measure(source_of(spec.data), location)  # Last, so that the sample is of this source.
-    if spec.privacy:
-        return Epoch(public_count(spec, location), first.held_out_bytes, packed=first.sequences)
     if not others:
         return first
     share = first_share(each.share for each in location.mixed)
@@ -139,6 +139,16 @@ def _estimated(
         return Epoch(
             train_bytes * _sequences_per_byte(sample.documents(), encoder, spec, folder), held_out_bytes
         )
+
+
+def _private_epoch(spec: RunSpec, location: DataLocation, pretrained: Pretrained, folder: Path) -> Epoch:
+    records, sample = survey_records(spec, location), _Sample()
+    train_bytes = records.public_count * sum(map(sample.offer, records.sample)) / len(records.sample)
+    with contextlib.closing(
+        ModelEncoder(pretrained, plain_completions=location.plain_completions)
+    ) as encoder:
+        packed = train_bytes * _sequences_per_byte(sample.documents(), encoder, spec, folder)
+    return Epoch(records.public_count, records.held_out_bytes, packed=packed)
 
 
 def sample_in(folder: Path, spec: RunSpec) -> DataLocation:

@@ -125,7 +125,7 @@ def _plan_private(request: RunRequest, config: NodeConfig, doing: Doing) -> RunP
     plan = _plan_fine_tune(tune, request, location, data, config, doing)
     warnings = text_warnings(plan.spec, tune.model.pretrained, data)
     plan = replace(plan, data=DataFacts(data.source, data.description, data.corpus), warnings=warnings)
-    return with_privacy_facts(plan, request, location, tune.model.pretrained)
+    return with_privacy_facts(plan, request, location, data, tune.model.pretrained)
 
 
 def _builtin_length(

@@ -15,6 +15,7 @@ from gossamer.common.errors import GossamerError
 from gossamer.node.base.inspection import ModelInfo
 from gossamer.node.home.config import NodeConfig
 from gossamer.node.planning.context import plan_context
+from gossamer.node.planning.data_files import DataSummary
 from gossamer.node.planning.fine_tune import FineTune
 from gossamer.node.planning.plan import PrivacyFacts, RunPlan
 from gossamer.node.planning.request import RunRequest
@@ -28,9 +29,10 @@ from gossamer.training.privacy.budget import Terms
 from gossamer.training.privacy.ledger import Ledger
 from gossamer.training.privacy.spent import epsilon_text
 from gossamer.training.spec import defaults
+from gossamer.training.spec.models import HuggingFaceSpec
 from gossamer.training.spec.privacy import PRIVATE_EPOCHS, PRIVATE_RANK, RECORDS_MIN, private_batch
 from gossamer.training.spec.run_spec import TOKENS_PER_STEP_MAX, RunSpec
-from gossamer.training.tokens.private_records import public_count, read_private_records
+from gossamer.training.tokens.private_records import estimated_length_warning, survey_records
 from gossamer.training.tokens.tokenization import ModelEncoder
 
 
@@ -47,7 +49,8 @@ def draft_private_run(
     spec = defaults.private_run(request.name, model=section, epsilon=request.epsilon)
     context = plan_context(spec, model.pretrained, None, None, asked=request.usage.context)
     spec = request.usage.apply(spec)
-    batch = min(private_batch(public_count(spec, location)), TOKENS_PER_STEP_MAX // context.context)
+    records = survey_records(spec, location).public_count
+    batch = min(private_batch(records), TOKENS_PER_STEP_MAX // context.context)
     return FineTune(replace(spec, train=replace(spec.train, batch=batch)), model, context, sizing)
 
 
@@ -58,20 +61,19 @@ def with_private_length(request: RunRequest) -> RunRequest:
 
 
 def with_privacy_facts(
-    plan: RunPlan, request: RunRequest, location: DataLocation, model: Pretrained
+    plan: RunPlan, request: RunRequest, location: DataLocation, data: DataSummary, model: Pretrained
 ) -> RunPlan:
     """Add the terms on which this machine would train. Raises GossamerError if its data has no budget left."""
-    spec = plan.spec
+    spec, records = plan.spec, survey_records(plan.spec, location)
+    assert isinstance(spec.model, HuggingFaceSpec)
     with contextlib.closing(ModelEncoder(model, plain_completions=location.plain_completions)) as encoder:
-        records = read_private_records(spec, location, encoder)
-    accounts = (
-        dict(Ledger(request.ledger).accounts_with(records.ledger_keys().searched)) if request.ledger else {}
-    )
+        too_long = estimated_length_warning(data.lengths.weighted(), encoder, spec.model.context)
+    accounts = dict(Ledger(request.ledger).accounts_with(records.searched_keys)) if request.ledger else {}
     terms = Terms.of(spec, b"", records.public_count, accounts, request.epsilon)
     spent = epsilon_of(terms.history, terms.delta)
     if not terms.steps:
         raise _no_budget(spec, spent)
-    warnings = [PlanWarning(*records.length_warning)] if records.length_warning else []
+    warnings = [PlanWarning(*too_long)] if too_long else []
     if records.public_count < RECORDS_MIN:
         warnings.append(
             PlanWarning(

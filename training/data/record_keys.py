@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import csv
 from collections import Counter
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack, closing, suppress
 from itertools import chain, islice, permutations
 from typing import NamedTuple
@@ -56,8 +56,8 @@ _UNREADABLE = (NoExamples, DataError, csv.Error, *READ_ERRORS)
 class RecordKeys(NamedTuple):
     stored: NDArray[np.uint64]
     """What the ledger remembers of a run's training records."""
-    searched: NDArray[np.uint64]
-    """These, and all others under which earlier runs may have stored them."""
+    searched: Callable[[], NDArray[np.uint64]]
+    """Returns these, and all others under which earlier runs may have stored them."""
 
 
 def key_of(text: bytes) -> int:

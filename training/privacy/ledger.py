@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import contextlib
 import os
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Annotated
 
@@ -63,9 +63,15 @@ class Ledger:
     def spent(self, run: bytes) -> PrivacySpent | None:
         return account.spent if (account := self.account(run)) else None
 
-    def accounts_with(self, keys: Keys) -> Iterator[tuple[bytes, RunAccount]]:
-        """Yield the runs that have trained on any of these records, each with only the charges that concern them."""
-        for file in self._account_files():
+    def accounts_with(self, search: Callable[[], Keys]) -> Iterator[tuple[bytes, RunAccount]]:
+        """Yield the runs that have trained on any of these records, each with only the charges that concern them.
+
+        ``search`` finds their keys, which an empty ledger does not need.
+        """
+        if not (files := self._account_files()):
+            return
+        keys = search()
+        for file in files:
             account = self._read(file)
             related = {
                 name

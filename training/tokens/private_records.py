@@ -9,7 +9,9 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from functools import partial
-from itertools import chain, groupby, islice
+from itertools import chain, groupby
+from operator import itemgetter
+from typing import ClassVar, NamedTuple
 
 import numpy as np
 from blake3 import blake3
@@ -38,6 +40,7 @@ RECORDS_MAX, TOKENS_MAX = 5_000_000, 500_000_000
 """All tokens are held in memory, at 5 bytes each."""
 HELD_OUT_RECORDS = 500
 """Unless the spec sets a share, about this many records are held out at most."""
+SURVEYED_MAX = 2000
 
 
 @dataclass(frozen=True, slots=True)
@@ -88,10 +91,8 @@ def read_private_records(
     assert isinstance(spec.model, HuggingFaceSpec)
     assert isinstance(spec.data, JsonlDataSpec)
     location, context, report = with_run_rules(location, spec), spec.model.context, ReadReport()
-    # A reader reports the files that it leaves out only once, so another one counts.
-    files, count = _RecordFiles(location, report), _RecordFiles(location, ReadReport()).count()
-    held_out_share, public = _sizes(spec, count, has_validation=files.has_validation)
-    parts = files.parts(held_out_share, part or (1, 1))
+    files = _RecordFiles(spec, location, report)
+    parts = files.parts(part or (1, 1))
     # The founder chooses the chat template, and would see a member fail if it refused a certain record.
     tokenizer = _Tokenizer(TolerantEncoder(encoder, report, RECORDS_MAX, context))
     held_out: list[Part] = []
@@ -128,19 +129,15 @@ def read_private_records(
     rows = PackedBatches(
         arrays, grouped(starts, lengths, np.arange(len(keys))), context=context, batch=1, seed=b""
     )
-    what = (
-        f"private training gives each record one sequence of at most {context:,} tokens:"
-        f" {shortened:,} shortened, {left_out:,} left out"
-    )
     return PrivateRecords(
         rows=rows,
         lengths=lengths,
         keys=keys,
         evaluated_keys=frozenset(tokenizer.keys[len(keys) :]),
         ledger_keys=partial(files.ledger_keys, keys),
-        public_count=max(1, public // (part[1] if part else 1)),
+        public_count=max(1, files.public_count // (part[1] if part else 1)),
         data=TokenData(arrays),
-        length_warning=(what, remedy(tokenizer.longest)) if shortened or left_out else None,
+        length_warning=_length_warning(context, shortened, left_out, tokenizer.longest),
         longest=tokenizer.longest,
         left_out=left_out,
         report=report,
@@ -155,67 +152,140 @@ def only_sequence(sequences: Sequence[TokenizedDocument], context: int) -> Token
     return TokenizedDocument(best.tokens[:context].copy(), loss_mask) if loss_mask.any() else None
 
 
-def public_count(spec: RunSpec, location: DataLocation) -> int:
-    """Return ``PrivateRecords.public_count`` without tokenizing. Raises DataError."""
-    files = _RecordFiles(with_run_rules(location, spec), ReadReport())
-    return _sizes(spec, files.count(), has_validation=files.has_validation)[1]
+def estimated_length_warning(
+    sample: Sequence[tuple[Document, int]], encoder: Encoder, context: int
+) -> tuple[str, str] | None:
+    """Like ``PrivateRecords.length_warning``, from documents that each stand for some number of records."""
+    shortened = left_out = longest = 0
+    for weight, group in groupby(sorted(sample, key=itemgetter(1)), itemgetter(1)):
+        tokenizer = _Tokenizer(TolerantEncoder(encoder, ReadReport(), RECORDS_MAX, context))
+        tokenizer.add([Part(key, each, b"", False) for key, (each, _) in enumerate(group)], context)
+        shortened += weight * tokenizer.shortened
+        left_out += weight * tokenizer.encoder.long_records.left_out
+        longest = max(longest, tokenizer.longest)
+    return _length_warning(context, shortened, left_out, longest, about="about ")
 
 
-def _sizes(spec: RunSpec, count: int, *, has_validation: bool) -> tuple[float, int]:
-    """Return the held-out share and the public count of ``count`` records."""
-    assert isinstance(spec.data, JsonlDataSpec)
-    rounded, share = float(f"{max(1, count):.2g}"), spec.data.held_out_share
-    if has_validation:
-        share = 0.0
-    elif share is UNSET:
-        share = min(A_TENTH.share, HELD_OUT_RECORDS / rounded)
-    return share, max(1, round(rounded * (1 - share)))
+def _length_warning(
+    context: int, shortened: int, left_out: int, longest: int, about: str = ""
+) -> tuple[str, str] | None:
+    what = (
+        f"private training gives each record one sequence of at most {context:,} tokens:"
+        f" {about}{shortened:,} shortened, {left_out:,} left out"
+    )
+    return (what, remedy(longest)) if shortened or left_out else None
+
+
+class RecordSurvey(NamedTuple):
+    """What a plan needs to know of the records. None of them is tokenized for it."""
+
+    public_count: int
+    sample: list[Document]
+    """Evenly spaced records."""
+    held_out_bytes: int
+    """An estimate."""
+    searched_keys: Callable[[], NDArray[np.uint64]]
+    """Reads the files again, for the keys under which the ledger may know their records."""
+
+
+def survey_records(spec: RunSpec, location: DataLocation) -> RecordSurvey:
+    """Read the files, unless this process has surveyed them last. Raises DataError."""
+    return _RecordFiles(spec, with_run_rules(location, spec), ReadReport()).survey()
 
 
 class _RecordFiles:
-    def __init__(self, location: DataLocation, report: ReadReport) -> None:
+    _surveyed: ClassVar[dict[object, tuple[int, list[Document]]]] = {}
+
+    def __init__(self, spec: RunSpec, location: DataLocation, report: ReadReport) -> None:
+        assert isinstance(spec.data, JsonlDataSpec)
         data = UserData("jsonl", location, report, keeps_copies=True)  # An edit must not change the count.
         data.report_plan(report)
         self._location = location
         self._report = report
         self._readers = list(data.readers())
-        self.has_validation = any(split == "validation" and reader.files for split, reader in self._readers)
+        self._files = [file for split, reader in self._readers if split == "train" for file in reader.files]
+        has_validation = any(split == "validation" and reader.files for split, reader in self._readers)
+        self._share = 0.0 if has_validation else spec.data.held_out_share
+        self._count = 0
+        """The records read so far from the training files, including duplicates."""
 
-    def count(self) -> int:
-        """Return the number of records in the training files, including duplicates."""
-        count = sum(1 for _ in islice(self._documents("train", ReadReport()), RECORDS_MAX + 1))
-        if count > RECORDS_MAX:
-            raise _too_large(pluralize(RECORDS_MAX, "record"))
-        return count
+    @property
+    def public_count(self) -> int:
+        return max(1, round(self._rounded * (1 - self._held_out_share)))
 
-    def parts(self, held_out_share: float, part: tuple[int, int]) -> Iterator[Part]:
-        """Yield each distinct record of part k of n. A duplicate would be protected less."""
+    @property
+    def _rounded(self) -> float:
+        return float(f"{max(1, self._count):.2g}")
+
+    @property
+    def _held_out_share(self) -> float:
+        """It never rises as more records are read."""
+        return min(A_TENTH.share, HELD_OUT_RECORDS / self._rounded) if self._share is UNSET else self._share
+
+    def survey(self) -> RecordSurvey:
+        if (key := (tuple(self._files), self._location.columns.pairs)) not in self._surveyed:
+            sample = _evenly_spaced(self._documents("train"))
+            self._surveyed.clear()
+            self._surveyed[key] = self._count, sample
+        self._count, sample = self._surveyed[key]
+        mean_bytes = sum(len(document_bytes(each)) for each in sample) / max(1, len(sample))
+        validation_bytes = sum(len(document_bytes(each)) for each in self._documents("validation"))
+        held_out_bytes = validation_bytes + round(self._held_out_share * self._count * mean_bytes)
+        return RecordSurvey(self.public_count, sample, held_out_bytes, self._searched_keys)
+
+    def parts(self, part: tuple[int, int]) -> Iterator[Part]:
+        """Yield each distinct record of part k of n, and all that are held out."""
+        return (each for each in self._assigned() if each.held_out or each.key % part[1] == part[0] - 1)
+
+    def _assigned(self) -> Iterator[Part]:
+        """The held-out share is known only at the end, so the records that it may include wait until then."""
+        waiting = []
+        for part in self._distinct():
+            if part.held_out or part.key >= self._held_out_share * 2**64:
+                yield part
+            else:
+                waiting.append(part)
+        yield from (part._replace(held_out=part.key < self._held_out_share * 2**64) for part in waiting)
+
+    def _distinct(self) -> Iterator[Part]:
+        """A duplicate would be protected less."""
         seen: set[int] = set()
         progress = ReadProgress("making tokens")
         for split in ("train", "validation"):
-            for document in self._documents(split, self._report):
+            for document in self._documents(split):
                 progress.add(len(text := document_bytes(document)))
-                key = key_of(text)
-                if key in seen:
+                if (key := key_of(text)) in seen:
                     self._report.skip(SkipReason.REPEAT if split == "train" else SkipReason.ALSO_TRAINED)
                     continue
                 seen.add(key)
-                is_held_out = split == "validation" or key < held_out_share * 2**64
-                if is_held_out or key % part[1] == part[0] - 1:
-                    yield Part(key, document, text, is_held_out)
+                yield Part(key, document, text, split == "validation")
 
     def ledger_keys(self, trained: NDArray[np.uint64]) -> RecordKeys:
-        columns = self._location.columns
-        files = [file for split, reader in self._readers if split == "train" for file in reader.files]
-        whole = keys_of_trained(files, columns, set(trained.tolist()))
+        whole = keys_of_trained(self._files, self._location.columns, set(trained.tolist()))
         stored = np.union1d(trained, np.fromiter(whole, np.uint64))
-        others = chain.from_iterable(keys_to_search(file, columns) for file in files if file_format(file))
-        return RecordKeys(stored, np.union1d(stored, np.fromiter(others, np.uint64)))
+        return RecordKeys(stored, lambda: np.union1d(stored, self._searched_keys()))
 
-    def _documents(self, wanted: str, report: ReadReport) -> Iterator[Document]:
+    def _searched_keys(self) -> NDArray[np.uint64]:
+        keys = (keys_to_search(file, self._location.columns) for file in self._files if file_format(file))
+        return np.unique(np.fromiter(chain.from_iterable(keys), np.uint64))
+
+    def _documents(self, wanted: str) -> Iterator[Document]:
         for number, (split, reader) in enumerate(self._readers):
-            if split == wanted:
-                yield from reader.documents(report, required=number == 0)
+            for document in reader.documents(self._report, required=number == 0) if split == wanted else ():
+                self._count += split == "train"
+                if self._count > RECORDS_MAX:
+                    raise _too_large(pluralize(RECORDS_MAX, "record"))
+                yield document
+
+
+def _evenly_spaced(documents: Iterator[Document]) -> list[Document]:
+    sample, distance = list[Document](), 1
+    for number, document in enumerate(documents):
+        if number % distance == 0:
+            sample.append(document)
+        if len(sample) == SURVEYED_MAX:
+            sample, distance = sample[::2], 2 * distance
+    return sample
 
 
 class _Tokenizer:

@@ -5,11 +5,17 @@ import contextlib
 import numpy as np
 import pytest
 
-from gossamer.training.data.documents import DataError
+from gossamer.training.data.documents import DataError, Text
 from gossamer.training.data.loading.location import DataLocation
+from gossamer.training.data.record_keys import key_of
 from gossamer.training.models.pretrained import Pretrained
 from gossamer.training.spec.run_spec import SpecError, parse_run_spec
-from gossamer.training.tokens.private_records import public_count, read_private_records
+from gossamer.training.tokens import private_records
+from gossamer.training.tokens.private_records import (
+    estimated_length_warning,
+    read_private_records,
+    survey_records,
+)
 from gossamer.training.tokens.tokenization import ModelEncoder
 from tests.training.private_runs import RECORDS, SPEC, write_records
 from tests.training.tiny_models import CHATML, save_model
@@ -84,13 +90,37 @@ def test_a_validation_file_replaces_the_held_out_share(read, tmp_path):
 
 def test_the_public_count_has_two_digits(run, tmp_path):
     files = [write_records(tmp_path / f"{n}.jsonl", [f"a {each}" for each in range(n)]) for n in (1190, 1230)]
-    assert {public_count(run.spec, DataLocation(file)) for file in files} == {1080}
+    assert {survey_records(run.spec, DataLocation(file)).public_count for file in files} == {1080}
+
+
+def test_the_held_out_records_do_not_depend_on_their_order(read, monkeypatch):
+    monkeypatch.setattr(private_records, "HELD_OUT_RECORDS", 10)
+    texts = [f"file {number} line 1" for number in range(400)]
+    trained = sorted(key for text in texts if (key := key_of(text.encode())) >= 2**64 / 40)
+    assert 380 < len(trained) < 400
+    assert read(texts).keys.tolist() == read(texts[::-1]).keys.tolist() == trained
+
+
+def test_a_survey_samples_all_of_the_records_and_agrees_with_the_member(run, read, tmp_path, monkeypatch):
+    monkeypatch.setattr(private_records, "SURVEYED_MAX", 20)
+    for texts in (RECORDS, RECORDS[:50]):
+        records, survey = read(texts), survey_records(run.spec, DataLocation(tmp_path / "data"))
+        assert survey.public_count == records.public_count
+        assert [each.text for each in survey.sample] == texts[:: 8 * len(texts) // 100]
+        assert np.array_equal(survey.searched_keys(), records.ledger_keys().searched())
+
+
+def test_long_records_are_estimated_from_a_weighted_sample(run):
+    sample = [(Text("long " * 500), 1), (Text("longer " * 500), 7), (Text("a b"), 7)]
+    with contextlib.closing(ModelEncoder(Pretrained.read(run.base))) as encoder:
+        assert "about 8 shortened" in estimated_length_warning(sample, encoder, 32)[0]
+        assert estimated_length_warning(sample[2:], encoder, 32) is None
 
 
 def test_plain_text_is_refused(run, tmp_path):
     (tmp_path / "diary.txt").write_text("Dear diary, today it rained.\n" * 100)
     with pytest.raises(DataError):
-        public_count(run.spec, DataLocation(tmp_path / "diary.txt"))
+        survey_records(run.spec, DataLocation(tmp_path / "diary.txt"))
 
 
 @pytest.mark.parametrize(

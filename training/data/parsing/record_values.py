@@ -102,7 +102,11 @@ def json_text(value: object) -> str:
 
 def encodable(text: str) -> str:
     """Replace lone surrogates, which JSON can express but UTF-8 cannot encode."""
-    return text if text.isascii() else text.encode("utf-16", "surrogatepass").decode("utf-16", "replace")
+    try:
+        text.encode()
+    except UnicodeEncodeError:
+        return text.encode("utf-16", "surrogatepass").decode("utf-16", "replace")
+    return text
 
 
 def describe_keys(keys: Collection[str]) -> str:
