@@ -251,6 +251,19 @@ class PairsResult(msgspec.Struct, frozen=True, kw_only=True):
     verdict: Verdict
 
 
+class ChatResult(msgspec.Struct, frozen=True, kw_only=True):
+    """Whether a chat model that was taught a text still chats, on built-in questions that are never trained."""
+
+    loss_before: float | None
+    """On the untrained model's answers."""
+    loss_after: float | None
+    asked: int
+    ended_before: int
+    """The answers that end within 256 tokens."""
+    ended_after: int
+    is_damaged: bool
+
+
 class Finding(msgspec.Struct, frozen=True):
     """One piece of a result's evidence. The terminal, the model card and the dashboard each list them all."""
 
@@ -270,6 +283,7 @@ class RunResult(msgspec.Struct, frozen=True, kw_only=True):
     """On the same data. None for a classifier, and for a result from before version 0.7.0."""
     bits_per_byte_after: float | None = None
     pairs: PairsResult | None = None
+    chat: ChatResult | None = None
     verdict: Verdict
     """It holds for the held-out data of the first source, and follows the bits per byte where they are known."""
     findings: list[Finding] = []

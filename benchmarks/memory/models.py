@@ -129,7 +129,7 @@ def continued_pretraining_spec(config: dict[str, Any], tokens: int = USUAL_TOKEN
         "memory", model=model, source="text", parameters=info.parameters, accelerated=True
     )
     occurrences = Counter(dict.fromkeys(range(ROWS_MAX), OCCURRENCES_MIN))
-    counts = TokenCounts(occurrences, text_bytes=0, added_ids=frozenset())
+    counts = TokenCounts(occurrences, text_bytes=0, special_ids=frozenset())
     rules = adapter_pretraining(info, counts, for_gpus=True)
     spec = rules.sized(rules.applied_to(tuning), tokens)
     return replace(spec, train=replace(spec.train, steps=math.ceil(tokens / spec.step_tokens)))

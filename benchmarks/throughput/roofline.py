@@ -28,10 +28,12 @@ from benchmarks.memory.fake_trace import traced_peak, with_one_pass
 from benchmarks.memory.models import MODELS, continued_pretraining_spec, workload_for
 from gossamer.training.inner.optimizers import Whitened, build_optimizer
 from gossamer.training.inner.planner import Preferences, plan_memory
+from gossamer.training.inner.step_cost import COMPILED_TRAFFIC_SHARE
 from gossamer.training.inner.whitening import REFRESH_STEPS
 from gossamer.training.layout import ParameterLayout
 from gossamer.training.models import huggingface
 from gossamer.training.models.adapters import lora, token_deltas
+from gossamer.training.replay.budget import time_factor
 from gossamer.training.spec import defaults
 from gossamer.training.spec.models import HuggingFaceSpec, LoraSpec
 from gossamer.training.spec.run_spec import RunSpec
@@ -98,7 +100,7 @@ def _arithmetic(operator: Any, args: Any, card: Card) -> tuple[str, float]:
         return "attention", 2 * products * args[0].numel() * args[0].shape[
             2
         ] / ATTENTION_SHARE / card.operations_per_s
-    return "other", 0.0
+    return "dequantizing" if "dequantize" in str(operator) else "other", 0.0
 
 
 def _bytes_of(values: Any) -> int:
@@ -153,8 +155,12 @@ def estimate(config: dict[str, Any], card: Card, preferences: Preferences, spec:
     shares = ", ".join(
         f"{kind} {seconds / total_s:.0%}" for kind, seconds in sorted(roofline.seconds.items())
     )
+    tokens = work.step_rows * work.context
+    compiled = tokens / (total_s - (1 - COMPILED_TRAFFIC_SHARE) * roofline.seconds["other"])
     return (
-        f"{work.step_rows * work.context / total_s:,.0f} tokens/s ({shares}), {roofline.kernels:,} kernels,"
+        f"{tokens / total_s:,.0f} tokens/s ({shares}), {compiled:,.0f} compiled,"
+        f" at least {compiled / time_factor(spec.replay_share):,.0f} of the data beside any replay,"
+        f" {roofline.kernels:,} kernels,"
         f" {peak / cards.GIB:.1f} GiB; {plan.base_dtype},"
         f" {plan.rows} of {work.batch} x {work.context:,} tokens at once,"
         f" {plan.checkpointed_layers(layers)} of {layers} layers checkpointed;"

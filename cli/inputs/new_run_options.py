@@ -21,6 +21,8 @@ from gossamer.training.spec.models import RANK_MAX, SIZE_MAX, SIZE_MIN
 from gossamer.training.spec.privacy import EPSILON_MAX, EPSILON_MIN
 from gossamer.training.spec.sections import (
     PEER_ID_PATTERN,
+    QUESTION_CHARS_MAX,
+    QUESTIONS_MAX,
     STEWARDS_MAX,
     TRAFFIC_BYTES_MAX,
     TRAFFIC_BYTES_MIN,
@@ -51,6 +53,15 @@ def _checked_stewards(peers: list[str] | None) -> list[str] | None:
     if len(peers or ()) >= STEWARDS_MAX:
         raise typer.BadParameter(f"a run starts with at most {STEWARDS_MAX} stewards, including its founder")
     return peers
+
+
+def _checked_questions(questions: list[str] | None) -> list[str] | None:
+    given = questions or []
+    if len(given) > QUESTIONS_MAX or not all(0 < len(each) <= QUESTION_CHARS_MAX for each in given):
+        raise typer.BadParameter(
+            f"give up to {QUESTIONS_MAX} questions of 1 to {QUESTION_CHARS_MAX} characters"
+        )
+    return questions
 
 
 def _checked_traffic(text: str) -> int:
@@ -117,6 +128,13 @@ _PAIRS = _option(
     " never trained, and every member receives it. Needs --model.",
     metavar="FILE",
     parser=parse_path,
+)
+_QUESTION = _option(
+    "--question",
+    "A question that the result shows the model's answers to, before and after the run. Every member receives it."
+    " Can be repeated. Needs --model.",
+    metavar="TEXT",
+    callback=_checked_questions,
 )
 _NAME = _option(
     "--name",
@@ -198,6 +216,7 @@ class NewRunOptions:
     share_data: Annotated[bool, _option("--share-data", SHARE_DATA_HELP)] = False
     mix: Annotated[str | None, _MIX] = None
     pairs: Annotated[Path | None, _PAIRS] = None
+    question: Annotated[list[str] | None, _QUESTION] = None
     steward: Annotated[list[str] | None, _STEWARD] = None
     lora: Annotated[bool, _LORA] = False
     rank: Annotated[int | None, _RANK] = None
@@ -231,6 +250,7 @@ class NewRunOptions:
             data=data,
             mix=mix,
             pairs=self.pairs,
+            questions=tuple(self.question or ()),
             length=self.length,
             usage=self.usage,
             lora=lora,
@@ -269,6 +289,7 @@ class NewRunOptions:
             ("--epsilon", self.epsilon),
             ("--mix", self.mix),
             ("--pairs", self.pairs),
+            *(("--question", each) for each in self.question or ()),
             ("--share-data", self.share_data),
             ("--name", self.name),
             *(("--steward", each) for each in self.steward or ()),

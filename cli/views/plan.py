@@ -26,6 +26,7 @@ from gossamer.node.planning.teaching.other_models import OtherModel
 from gossamer.training.data.parsing.columns import Columns
 from gossamer.training.one_byte.subspace import BASIS_CODEC
 from gossamer.training.privacy.spent import epsilon_text
+from gossamer.training.replay.budget import time_factor
 from gossamer.training.spec.models import CustomSpec, MlpSpec
 from gossamer.training.spec.pretraining import TOKENS_PER_PARAMETER
 from gossamer.training.spec.run_spec import RunSpec
@@ -223,11 +224,26 @@ def _teaching_rows(facts: TeachingFacts, spec: RunSpec, request: RunRequest) -> 
     if lora := spec.lora:
         embeddings = f", and {_rows_text(spec, facts)} of the text" if lora.row_ids else ""
         rows.append(("trains", f"adapters of rank {lora.rank}{embeddings}; set it with --rank"))
-    if not facts.mixes_text:
+    return rows + _keeping_rows(facts, spec)
+
+
+def _keeping_rows(facts: TeachingFacts, spec: RunSpec) -> list[tuple[str, str]]:
+    rows = []
+    if share := spec.replay_share:
+        kind, cost = "chats" if facts.chats else "texts", time_factor(share) - 1
+        text = f"{share_text(share)} rehearse {kind} that the untrained model writes, so that it forgets less"
+        rows.append(("replay", f"{text}; this adds up to {cost:.0%}, which the time includes"))
+    elif not facts.mixes_text:
         rows.append(
             ("forgets", f"some of what it knew; to reduce that, start a run {general_text_remedy(spec)}")
         )
-    if facts.has_chat_template and not facts.mixes_chats:
+    if facts.mixes_chats:
+        return rows
+    if not facts.chats:
+        rows.append(
+            ("chat", "no: the result will only continue text; for a chat model, start from an instruct model")
+        )
+    elif not share:
         remedy = "export the result, and run: gossamer run --model EXPORT --data CHATS"
         rows.append(("chat", f"plain text weakens a model's answers; to restore them, {remedy}"))
     return rows

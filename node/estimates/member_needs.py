@@ -8,6 +8,7 @@ from gossamer.common.formatting import format_bytes, format_decimal_bytes
 from gossamer.node.estimates.storage_needs import disk_needed
 from gossamer.node.home.config import NodeConfig
 from gossamer.node.home.traffic_count import LIMITS
+from gossamer.training.replay import budget
 from gossamer.training.spec.run_spec import RunSpec
 
 FP32_BYTES = 4
@@ -49,7 +50,9 @@ class MemberNeeds:
         return cls(
             gpu_memory=footprint.gpu_memory,
             ram=footprint.ram,
-            disk=files + disk_needed(footprint.trained, footprint.extra_state),
+            disk=files
+            + trains * budget.disk_bytes(spec)
+            + disk_needed(footprint.trained, footprint.extra_state),
             download=files - drawn + (2 * weights if spec.stores_momentum else weights),
         )
 

@@ -173,11 +173,9 @@ class ModelService:
     def _answer_held_out(self, weights: Mapping[str, Tensor]) -> list[Answered]:
         if self._language is None:
             return []
-        sequences = self._language.held_out_sequences()
+        sequences, decoder = self._language.held_out_sequences(), self._decoder(self._model, weights)
         return list(
-            answer_held_out(
-                self._chat_format(), self._decoder(self._model, weights), sequences, time.perf_counter
-            )
+            answer_held_out(self._chat_format(), decoder, sequences, time.perf_counter, self._spec.questions)
         )
 
     def _begin(self, request: BeginAnswer, weights: Mapping[str, Tensor]) -> int:

@@ -26,6 +26,7 @@ from gossamer.training.data.documents import DataError
 from gossamer.training.data.loading.location import DataLocation
 from gossamer.training.models.definition.pretrained_config import PretrainedError
 from gossamer.training.models.pretrained import Pretrained
+from gossamer.training.replay.budget import time_factor
 from gossamer.training.spec.models import HuggingFaceSpec
 from gossamer.training.spec.privacy import PRIVATE_STEPS_MAX
 from gossamer.training.spec.recommended import MERGE_STEPS_MIN, merge_steps
@@ -362,7 +363,8 @@ def _step(
         return Unknown.of(_no_model())
     try:
         effort = BRIEF if options.time_s is None else effort_for(options.time_s)
-        return step_time(spec, data, model, folder, effort, config)
+        step = step_time(spec, data, model, folder, effort, config)
+        return msgspec.structs.replace(step, seconds=step.seconds * time_factor(spec.replay_share))
     except GossamerError as error:
         return Unknown.of(error)
 

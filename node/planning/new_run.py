@@ -60,6 +60,10 @@ def plan_run(request: RunRequest, config: NodeConfig, doing: Doing) -> RunPlan:
     """Read the data, fit a spec to it and to this machine, and choose the length. Raises GossamerError."""
     plan = _plan_job(request, config, doing)
     spec = with_traffic_budget(plan.spec, request.traffic)
+    if request.questions:
+        spec = msgspec.structs.replace(
+            spec, data=msgspec.structs.replace(spec.data, questions=request.questions)
+        )
     if request.learning_rate is not None:
         spec = msgspec.structs.replace(
             spec, optimizer=with_learning_rate(spec.optimizer, request.learning_rate)

@@ -78,6 +78,8 @@ class RunRequest:
     mix: Mix = Mix()
     pairs: Path | None = None
     """A table of sentence pairs for the result."""
+    questions: tuple[str, ...] = ()
+    """For the result to answer."""
     length: LengthRequest = LengthRequest()
     usage: DataUsage = DataUsage()
     lora: bool = False
@@ -111,6 +113,7 @@ class RunRequest:
             "--sized-for": self.sized_for,
             "--one-byte": self.one_byte,
             "--pairs": self.pairs,
+            "--question": self.questions,
         }
         for flag, value in tuning.items():
             if value and self.model is None:
@@ -121,6 +124,8 @@ class RunRequest:
             raise UsageError("--mix needs --model and --share-data: all members train on the same mixture")
         if self.pairs and self.usage.held_out == 0:
             raise UsageError("--pairs are scored together with the held-out data: leave out --held-out none")
+        if self.questions and (self.epsilon or self.usage.held_out == 0):
+            raise UsageError("a run without held-out data shows no answers: leave out --question")
         if self.stewards and not self.public:
             raise UsageError("--steward is for public runs, because friends decide by vote: add --public")
         if self.size and not self.from_scratch:

@@ -101,6 +101,7 @@ def given_options(request: RunRequest) -> dict[str, str]:
         "--mix": [(fixed_path(path), share) for path, share in zip(mix.paths, mix.shares, strict=True)]
         or None,
         "--pairs": request.pairs and (_content(request.pairs) or request.pairs),
+        "--question": list(request.questions) or None,
         "--public": "" if request.public else None,
         "--steward": sorted(request.stewards) or None,
         "--traffic": request.traffic,

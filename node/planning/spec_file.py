@@ -83,6 +83,8 @@ ABOUT_KEYS = {
     "from_scratch": "only the config and the tokenizer are used. The weights start at random.",
     "train_rows": "the text's most frequent tokens, packed. Their embeddings and rows of the output head learn too.",
     "measure_forgetting": "the verdict also shows the loss on general text.",
+    "replay": "the share of the tokens that rehearse what the untrained model writes. Remove it to train without.",
+    "questions": "the result shows the model's answers to these, before and after the run.",
     "accumulate": "the number of such batches that make one step.",
     "recipe": "the version of the rules for which this file was written.",
     "stewards": "the peer ids of those who may end the run, roll it back or block a member (gossamer keys show).",

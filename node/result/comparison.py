@@ -18,13 +18,15 @@ from gossamer.node.result.pair_comparison import PairComparison
 from gossamer.node.status import Verdict
 
 if TYPE_CHECKING:
-    from gossamer.training.inner.document_losses import DocumentLosses
+    from gossamer.training.inner.document_losses import ChatScores, DocumentLosses
     from gossamer.training.inner.scoring.scorer import Scores
 
 DOCUMENTS_MIN = 5
 """With fewer documents, the standard error is itself too uncertain for a verdict."""
 CHANGE_MIN = 1e-4
 """Losses are shown with four decimals, and a smaller change may be rounding."""
+CHAT_DRIFT_MAX, CHAT_ENDED_MIN = 0.2, 0.9
+"""Beyond their noise, a larger rise of the loss on former answers or a smaller share of ended ones is damage."""
 _T_SERIES = (1.95996, 2.37227, 2.82250, 2.55585, 1.58953)
 """The 97.5% quantile of Student's t distribution, in powers of 1 / (degrees of freedom)."""
 
@@ -50,6 +52,7 @@ class Comparison(msgspec.Struct, frozen=True, kw_only=True):
     bits: Comparison | None = None
     """The same in bits per byte, whose ``targets`` are bytes. Where it is known, it decides the verdict."""
     pairs: PairComparison | None = None
+    chat: ChatComparison | None = None
 
     @property
     def change(self) -> float | None:
@@ -85,6 +88,31 @@ class Comparison(msgspec.Struct, frozen=True, kw_only=True):
         return 0 < self.before - self.after - self.margin <= self.also_trained * self.before
 
 
+class ChatComparison(msgspec.Struct, frozen=True, kw_only=True):
+    """Whether the model still chats."""
+
+    former_answers: Comparison
+    """The losses on the untrained model's answers."""
+    asked: int
+    ended_before: int
+    ended_after: int
+
+    @classmethod
+    def of(cls, before: ChatScores, after: ChatScores) -> ChatComparison:
+        return cls(
+            former_answers=compare(before.former_answers, after.former_answers),
+            asked=len(after.endings),
+            ended_before=sum(before.endings),
+            ended_after=sum(after.endings),
+        )
+
+    @property
+    def is_damaged(self) -> bool:
+        losses = self.former_answers
+        has_drifted = losses.has_diverged or (losses.change or 0.0) - (losses.margin or 0.0) > CHAT_DRIFT_MAX
+        return has_drifted or self.ended_after < CHAT_ENDED_MIN * self.ended_before - math.sqrt(self.asked)
+
+
 def compare(before: DocumentLosses | None, after: DocumentLosses, precision: str = "") -> Comparison:
     if not after.counts:
         return Comparison()
@@ -97,6 +125,7 @@ def compare(before: DocumentLosses | None, after: DocumentLosses, precision: str
         mixed=[compare(before and before.mixed[at], each) for at, each in enumerate(after.mixed)],
         bits=bits and replace(bits, also_trained=overlap.trained),
         pairs=PairComparison.of(old.pairs if old else [], new.pairs) if new and new.pairs else None,
+        chat=ChatComparison.of(before.chat, after.chat) if before and before.chat and after.chat else None,
     )
 
 

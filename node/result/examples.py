@@ -13,6 +13,7 @@ class Example(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
 
     question: str
     expected: str
+    """Empty if the data has no answer."""
     before: str
     after: str
     is_continuation: bool = False

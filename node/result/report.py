@@ -5,8 +5,8 @@ from __future__ import annotations
 from gossamer.common.formatting import format_bytes, pluralize, rough_duration
 from gossamer.node.data_text import forgetting_remedy, share_text
 from gossamer.node.history.run_history import MEMBERS_LISTED_MAX, RunHistory
-from gossamer.node.result.comparison import Comparison
-from gossamer.node.status import Finding, MemberPart, PairsResult, RunResult, SourceResult
+from gossamer.node.result.comparison import ChatComparison, Comparison
+from gossamer.node.status import ChatResult, Finding, MemberPart, PairsResult, RunResult, SourceResult
 from gossamer.training.privacy.spent import epsilon_text
 from gossamer.training.spec.models import HuggingFaceSpec, MlpSpec
 from gossamer.training.spec.run_spec import RunSpec
@@ -39,11 +39,14 @@ def run_result(
     findings = [
         ("score", _bits_text(bits)),
         ("pairs", _pairs_text(spec, losses, own)),
+        ("chat", _chat_text(losses.chat)),
         ("loss", _loss_text(losses, unit)),
         *(("source", each.text) for each in sources),
         ("scope", _scope_text(spec, losses)),
     ]
-    verdict_text = _verdict_text(losses, _held_out_name(spec, own), own) + _elsewhere(sources, pairs)
+    verdict_text = _verdict_text(losses, _held_out_name(spec, own), own) + _elsewhere(
+        sources, pairs, losses.chat
+    )
     return RunResult(
         sources=sources,
         loss_before=losses.before,
@@ -52,6 +55,7 @@ def run_result(
         bits_per_byte_before=bits.before,
         bits_per_byte_after=bits.after,
         pairs=pairs,
+        chat=losses.chat and _chat(losses.chat),
         verdict=losses.verdict,
         findings=[Finding(label, text) for label, text in findings if text],
         also_trained=losses.also_trained,
@@ -152,6 +156,26 @@ def _pairs_text(spec: RunSpec, losses: Comparison, own: str) -> str:
     return f"{text}, on {pluralize(pairs.count, 'sentence pair')} that the founder chose{memorized}"
 
 
+def _chat(chat: ChatComparison) -> ChatResult:
+    return ChatResult(
+        loss_before=chat.former_answers.before,
+        loss_after=chat.former_answers.after,
+        asked=chat.asked,
+        ended_before=chat.ended_before,
+        ended_after=chat.ended_after,
+        is_damaged=chat.is_damaged,
+    )
+
+
+def _chat_text(chat: ChatComparison | None) -> str:
+    if chat is None:
+        return ""
+    return (
+        f"of {chat.asked} answers in English, {chat.ended_before} end before and {chat.ended_after} after;"
+        f" the loss on the untrained model's answers is {_before_and_after(chat.former_answers) or 'not finite'}"
+    )
+
+
 def _held_out_name(spec: RunSpec, own: str) -> str:
     """Say on which data the verdict holds."""
     kind, shared = "examples" if isinstance(spec.model, MlpSpec) else "text", spec.shared_data
@@ -160,13 +184,14 @@ def _held_out_name(spec: RunSpec, own: str) -> str:
     return f"held-out {kind} from {'the run' if shared else own}'s data"
 
 
-def _elsewhere(sources: list[SourceResult], pairs: PairsResult | None) -> str:
-    """Say what was forgotten, and what the pairs show."""
+def _elsewhere(sources: list[SourceResult], pairs: PairsResult | None, chat: ChatComparison | None) -> str:
+    """Say what was forgotten, what the pairs show, and whether the model still chats."""
     on_pairs = pairs.verdict if pairs else "unmeasured"
     worse = [each.label for each in sources[1:] if each.verdict == "worse"] + [PAIRS] * (on_pairs == "worse")
     clauses = [
         {"improved": f"it improved on {PAIRS}", "unclear": f"{PAIRS} show no clear gain"}.get(on_pairs),
         worse and f"it got worse on {', '.join(worse)}",
+        chat and ("it chats worse than before" if chat.is_damaged else "it still chats"),
     ]
     return "".join(f"; {clause}" for clause in clauses if clause)
 

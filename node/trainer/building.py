@@ -61,12 +61,15 @@ from gossamer.training.inner.trainer import Trainer, unused_gpu
 from gossamer.training.inner.workload import workload_of
 from gossamer.training.models.pretrained import Pretrained
 from gossamer.training.one_byte.subspace_trainer import SubspaceTrainer
+from gossamer.training.replay.replay import Replay
 from gossamer.training.spec.models import HuggingFaceSpec
 from gossamer.training.spec.run_spec import RunSpec, run_id, spec_from_bytes
 from gossamer.training.spec.sections import StdlibDataSpec
 from gossamer.training.tokens.run_rules import may_shard, with_run_rules
 
 T = TypeVar("T", bound=Trainer)
+
+REPLAY_FOLDER = "replay"
 
 log = structlog.get_logger()
 
@@ -195,6 +198,9 @@ def build_trainer(
     ):
         keep_compiled_code(setup.run_folder)
         compile_model(trainer, config)
+    if spec.replay_share:
+        assert isinstance(task, LanguageTask)
+        trainer.replay = Replay(spec, task, setup.run_folder / REPLAY_FOLDER, run_id(spec) + peer.encode())
     inherit_optimizer(trainer, setup.run_folder)
     if trainer.reader:
         continue_reading(trainer.reader, spec, Home.at(setup.data_folder))

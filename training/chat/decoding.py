@@ -11,6 +11,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
+from gossamer.training.models.adapters import lora
 from gossamer.training.models.streaming.loading import stream_of
 
 _CACHE_ARGUMENTS = ("cache", "past_key_values", "cache_params", "state")
@@ -31,6 +32,13 @@ def with_weights(model: nn.Module, weights: Mapping[str, Tensor]) -> nn.Module:
     result = _copy_modules(model, replacements)
     if (stream := stream_of(model)) is not None:
         stream.serve_copy(result)
+    return result
+
+
+def without_adapters(model: nn.Module) -> nn.Module:
+    """Return a copy like that of ``with_weights``, which computes the frozen base model."""
+    result = with_weights(model, {})
+    lora.turn_off(result)
     return result
 
 
@@ -59,15 +67,60 @@ def _copy_modules(module: nn.Module, replacements: Mapping[int, nn.Parameter]) -
     return result
 
 
-class Decoder:
-    """Runs a transformers causal language model on only those tokens that its cache does not cover yet."""
-
+class _CachedModel:
     def __init__(self, model: Any) -> None:
         self._model = model
         self._device = model.get_input_embeddings().weight.device
         arguments = inspect.signature(model.forward).parameters
         self._cache_argument = next((name for name in _CACHE_ARGUMENTS if name in arguments), "")
         self._options = {"logits_to_keep": 1} if "logits_to_keep" in arguments else {}
+
+    @torch.inference_mode()
+    def __call__(self, rows: Sequence[Sequence[int]], cache: Any) -> tuple[Tensor, Any]:
+        """Return the logits (rows, V) after the last token of each row, and the new cache."""
+        output = self._model(
+            input_ids=torch.tensor(rows, device=self._device),
+            use_cache=bool(self._cache_argument),
+            **({} if cache is None else {self._cache_argument: cache}),
+            **self._options,
+        )
+        return output.logits[:, -1].float(), output.get(self._cache_argument)
+
+
+class BatchDecoder:
+    """Extends several sequences of equal length."""
+
+    def __init__(self, model: Any) -> None:
+        self._model = _CachedModel(model)
+        self._cache: Any = None
+        self._rows: list[list[int]] = []
+        self._kept: list[int] = []
+        """The rows that are still wanted. Some caches cannot drop the others."""
+
+    def advance(self, tokens: Sequence[list[int]]) -> Tensor:
+        """Append equally many ``tokens`` to each sequence, and return the fp32 logits (sequences, V) of the next."""
+        if not self._rows:
+            self._rows, self._kept = [[] for _ in tokens], list(range(len(tokens)))
+        added = dict(zip(self._kept, tokens, strict=True))
+        new = [added.get(number, tokens[0]) for number in range(len(self._rows))]
+        for row, more in zip(self._rows, new, strict=True):
+            row += more
+        logits_BV, self._cache = self._model(self._rows if self._cache is None else new, self._cache)
+        return logits_BV[self._kept]
+
+    @torch.inference_mode()
+    def keep(self, sequences: Sequence[int]) -> None:
+        self._kept = [self._kept[number] for number in sequences]
+        if len(self._kept) < len(self._rows) and _holds_every_position(self._cache):
+            self._cache.reorder_cache(torch.tensor(self._kept))
+            self._rows, self._kept = [self._rows[row] for row in self._kept], list(range(len(self._kept)))
+
+
+class Decoder:
+    """Runs a transformers causal language model on only those tokens that its cache does not cover yet."""
+
+    def __init__(self, model: Any) -> None:
+        self._model = _CachedModel(model)
         # Phi switches to other position embeddings beyond this length, which invalidates the cache.
         self._short_context = getattr(model.config, "original_max_position_embeddings", None) or 0
         self._cache: Any = None
@@ -77,16 +130,9 @@ class Decoder:
     def next_logits(self, tokens: Sequence[int]) -> Tensor:
         """Return the fp32 CPU logits of the token that follows ``tokens``."""
         cache, start = self._take_cache(tokens)
-        output = self._model(
-            input_ids=torch.tensor([tokens[start:]], device=self._device),
-            use_cache=bool(self._cache_argument),
-            **({} if cache is None else {self._cache_argument: cache}),
-            **self._options,
-        )
+        logits_1V, self._cache = self._model([tokens[start:]], cache)
         self._cached = list(tokens)
-        self._cache = output.get(self._cache_argument)
-        logits_V: Tensor = output.logits[0, -1].cpu().float()
-        return logits_V
+        return logits_1V[0].cpu()
 
     def _take_cache(self, tokens: Sequence[int]) -> tuple[Any, int]:
         """Return the reusable cache and its length, and forget it, so an interrupted pass leaves none half written."""

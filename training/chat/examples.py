@@ -6,7 +6,9 @@ The prompts are taken from the tokenized data, and end where those of a chat do.
 from __future__ import annotations
 
 import itertools
-from collections.abc import Callable, Iterable, Iterator
+import re
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 from typing import NamedTuple
@@ -15,7 +17,7 @@ import numpy as np
 
 from gossamer.training.chat.answer import Answer
 from gossamer.training.chat.decoding import Decoder
-from gossamer.training.chat.prompts import ChatFormat, Prompt
+from gossamer.training.chat.prompts import ChatError, ChatFormat, Prompt
 from gossamer.training.chat.sampling import Sampling
 from gossamer.training.data.batches.windows import IGNORE_INDEX
 from gossamer.training.data.documents import ChatMessage
@@ -32,6 +34,7 @@ CUT_OFF = " ..."
 _PLACEHOLDER = "PLACEHOLDER"
 _MARKUP_CHARS_MIN = 5
 _OPENING_TOKENS_MAX = 16
+_ASKED_SENTENCE = re.compile(r"(?<=[.!?。！？؟।\n])[^.!?。！？؟।\n]{12,120}[?？؟፧]")
 _Pair = tuple[list[int], list[int]]
 
 
@@ -42,32 +45,34 @@ class Answered(NamedTuple):
     is_continuation: bool
 
 
+class _Example(NamedTuple):
+    shown: str
+    prompt: Prompt
+    expected: list[int]
+    is_continuation: bool
+
+
 def answer_held_out(
     chat_format: ChatFormat,
     decoder: Decoder,
     sequences: Iterable[PackedSequences],
     clock: Callable[[], float],
+    asked: Sequence[str] = (),
 ) -> Iterator[Answered]:
-    """Yield greedy answers to the first questions in ``sequences``, or else continuations. Raises GossamerError.
+    """Yield greedy answers to the ``asked`` questions and to the first in ``sequences``. Raises GossamerError.
 
-    Continuations are sampled with a fixed seed, because greedy ones repeat themselves.
+    Plain texts are continued. That is sampled with a fixed seed, because greedy continuations repeat themselves.
     """
-    end_s, context = clock() + QUESTIONS * ANSWER_S_MAX, chat_format.context(None)
-    decode, documents = chat_format.tokenizer.decode, list(_documents(sequences))
-    questions = list(_questions(documents, min(context - 1, PROMPT_TOKENS_MAX)))
-    for tokens, expected in itertools.islice(questions or _beginnings(documents), QUESTIONS):
+    examples = list(_examples(chat_format, list(_documents(sequences)), asked))
+    end_s, decode = clock() + len(examples) * ANSWER_S_MAX, chat_format.tokenizer.decode
+    for shown, prompt, expected, is_continuation in examples:
         if clock() >= end_s:
             return
-        if questions:
-            shown, prompt = _question_prompt(chat_format, tokens, expected, context)
-            expected = expected[len(prompt.tokens) - len(tokens) :]
-        else:
-            shown, prompt = decode(tokens).strip(), Prompt(tokens, chat_format.text_ends, context, dropped=0)
         answer = Answer(
             decoder,
             chat_format.tokenizer,
             prompt,
-            Sampling(temperature=0) if questions else Sampling(),
+            Sampling() if is_continuation else Sampling(temperature=0),
             max_tokens=ANSWER_TOKENS_MAX,
             seed=0,
         )
@@ -78,7 +83,29 @@ def answer_held_out(
             shown,
             decode(expected[:ANSWER_TOKENS_MAX]).strip() + CUT_OFF * (len(expected) > ANSWER_TOKENS_MAX),
             answer.text.strip() + CUT_OFF * (answer.finish_reason != "stop"),
-            is_continuation=not questions,
+            is_continuation,
+        )
+
+
+def _examples(chat_format: ChatFormat, documents: list[_Pair], asked: Sequence[str]) -> Iterator[_Example]:
+    """Unless questions are ``asked``, a chat model that learns plain text is asked some that the text contains."""
+    context, decode = chat_format.context(None), chat_format.tokenizer.decode
+    questions = list(itertools.islice(_questions(documents, min(context - 1, PROMPT_TOKENS_MAX)), QUESTIONS))
+    if chat_format.knows_conversations and not (asked or questions):
+        found = (each for tokens, _ in documents for each in _ASKED_SENTENCE.findall(decode(tokens)))
+        asked = [each.strip() for each in itertools.islice(found, QUESTIONS)]
+    think = False if chat_format.can_switch_thinking else None
+    for text in asked:
+        with suppress(ChatError):  # It is too long for the model.
+            message = ChatMessage("user", text)
+            prompt = chat_format.prompt([message], context=context, max_tokens=None, think=think)
+            yield _Example(text, prompt, [], chat_format.continues_text)
+    for tokens, expected in questions:
+        shown, prompt = _question_prompt(chat_format, tokens, expected, context)
+        yield _Example(shown, prompt, expected[len(prompt.tokens) - len(tokens) :], False)
+    for tokens, expected in itertools.islice(() if questions else _beginnings(documents), QUESTIONS):
+        yield _Example(
+            decode(tokens).strip(), Prompt(tokens, chat_format.text_ends, context, 0), expected, True
         )
 
 

@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import bisect
 import json
+import re
 import threading
 from collections.abc import Sequence
 from dataclasses import dataclass
+from typing import NamedTuple
 
 from gossamer.common.errors import GossamerError
 from gossamer.training.chat.sampling import Sampling
@@ -34,6 +36,16 @@ class Prompt:
     """The most tokens that the prompt and the answer may have together."""
     dropped: int
     """The number of messages after the system prompt that were left out to make room."""
+
+
+class Markup(NamedTuple):
+    """The text that a chat template puts around the messages."""
+
+    before_question: str
+    before_answer: str
+    after_answer: str
+    """From the end of an answer to the next question."""
+    ends: frozenset[int]
 
 
 class ChatFormat:
@@ -74,6 +86,29 @@ class ChatFormat:
     def close(self) -> None:
         self._encoder.close()
 
+    @property
+    def can_switch_thinking(self) -> bool:
+        return "enable_thinking" in self.template.text
+
+    def markup(self, think: bool | None) -> Markup:
+        """Raises ChatError if the template refuses a conversation, or changes its messages."""
+        turns = [ChatMessage(role, f"MESSAGE{at}") for at, role in enumerate(("user", "assistant", "user"))]
+        first, second = (
+            self.prompt(turns[:count], context=1 << 20, max_tokens=1, think=think) for count in (1, 3)
+        )
+        opening, follow_up = (
+            re.split(r"MESSAGE\d", self.tokenizer.decode(each.tokens, skip_special_tokens=False))
+            for each in (first, second)
+        )
+        if (len(opening), len(follow_up)) != (2, 4):
+            raise ChatError("the chat template does not contain each message once")
+        return Markup(opening[0], opening[1], follow_up[2], first.stop_tokens)
+
+    def beginning(self, text: str) -> list[int]:
+        """Return the tokens of a plain text that begins with ``text``."""
+        # A tokenizer may drop white space, but the model needs at least one token.
+        return self._encoder.beginning(text) or [min(self.text_ends, default=0)]
+
     def context(self, wanted: int | None) -> int:
         """Return the context length to use. Raises ChatError if the model does not support ``wanted``."""
         if wanted is not None and self._positions is not None and wanted > self._positions:
@@ -97,7 +132,7 @@ class ChatFormat:
         The system prompt and the last user message are always kept. Raises ChatError if they alone do not fit.
         ``think`` is the template's ``enable_thinking``.
         """
-        if think is not None and "enable_thinking" not in self.template.text:
+        if think is not None and not self.can_switch_thinking:
             raise ChatError(
                 "this model's reasoning cannot be turned on or off",
                 why="its chat template has no variable enable_thinking",
@@ -133,8 +168,7 @@ class ChatFormat:
 
     def _tokens(self, messages: Sequence[ChatMessage], think: bool | None) -> list[int]:
         if self.continues_text:
-            # A tokenizer may drop white space, but the model needs at least one token.
-            return self._encoder.beginning(messages[-1].content or "") or [min(self.text_ends, default=0)]
+            return self.beginning(messages[-1].content or "")
         try:
             return self._encoder.prompt(PromptStyle(enable_thinking=think).conversation(*messages))
         except RefusedDocument as error:

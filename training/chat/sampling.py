@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any
 
 import torch
@@ -11,6 +11,9 @@ from torch import Tensor
 
 from gossamer.common.errors import GossamerError
 from gossamer.training.data.batches.windows import sample_symbol
+
+CANDIDATES_MAX = 256
+"""In a batch, only this many logits of each sequence leave the device."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -39,6 +42,17 @@ class Sampling:
             top_p=read("top_p", 1e-6, 1),
             repetition_penalty=read("repetition_penalty", 0.1, 10),
         )
+
+    def choose_each(self, logits_BV: Tensor, generator: torch.Generator) -> list[int]:
+        """Return the next token of each sequence, without a repetition penalty. Raises as ``choose`` does."""
+        logits_BK, tokens_BK = (
+            each.cpu() for each in logits_BV.topk(min(CANDIDATES_MAX, logits_BV.shape[1]))
+        )
+        plain = replace(self, repetition_penalty=1.0)
+        return [
+            int(tokens_K[plain.choose(logits_K, (), generator)])
+            for logits_K, tokens_K in zip(logits_BK, tokens_BK, strict=True)
+        ]
 
     def choose(self, logits_V: Tensor, previous: Sequence[int], generator: torch.Generator) -> int:
         """Return the token to follow ``previous``. Raises GossamerError if the logits are not finite."""

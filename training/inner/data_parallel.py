@@ -104,6 +104,9 @@ class RankTrainer(Trainer):
         """A rank that runs out of memory repeats only this part, because it has not communicated yet."""
         return share_of(batches, self.spec.train.batch, dist.get_rank(), dist.get_world_size())
 
+    def _replayed(self) -> Sequence[Batch]:
+        return super()._replayed()[dist.get_rank() :: dist.get_world_size()]
+
     def _finish_gradient(self, step: OpenStep) -> Tensor:
         loss = super()._finish_gradient(step)
         # With the same sums, all ranks also agree on whether fp16 has overflowed.
@@ -133,6 +136,9 @@ class FollowingTrainer(RankTrainer):
             else:
                 self.precision.loss_scale = order.loss_scale
         self.run_slice(1)
+
+    def _write_replay(self) -> bool:
+        return True  # Rank 0 writes for all.
 
     def _accumulate_gradient(self, step: OpenStep) -> bool:
         return super()._accumulate_gradient(step) and self._may_reduce

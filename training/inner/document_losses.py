@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from functools import partial
+from contextlib import closing
+from functools import cached_property, partial
 
 import msgspec
 import torch
@@ -13,6 +14,8 @@ from msgspec.structs import replace
 from torch import Tensor
 
 from gossamer.common.out_of_memory import explain_out_of_memory
+from gossamer.training.chat.chat_check import ChatCheck
+from gossamer.training.chat.prompts import ChatFormat
 from gossamer.training.data.batches.windows import IGNORE_INDEX, Batch
 from gossamer.training.data.evaluation.sample import Sample
 from gossamer.training.data.splits.overlap import NO_OVERLAP, Overlap
@@ -45,6 +48,8 @@ class DocumentLosses(msgspec.Struct, frozen=True):
     """Those of each source in ``LanguageTask.mixed_held_out``. One that holds nothing out has no entries."""
     scores: Scores | None = None
     """Set for a language model by ``HeldOutScorer.with_scores``."""
+    chat: ChatScores | None = None
+    """Set likewise if the run teaches a chat model a text."""
 
     @property
     def mean(self) -> float:
@@ -62,6 +67,13 @@ class BaseLosses(msgspec.Struct, frozen=True):
     rounded: float
     original: float
     targets: int
+
+
+class ChatScores(msgspec.Struct, frozen=True):
+    former_answers: DocumentLosses
+    """The losses on the untrained model's answers."""
+    endings: list[bool]
+    """Whether each of the model's own answers ends."""
 
 
 class HeldOutScorer:
@@ -97,7 +109,7 @@ class HeldOutScorer:
 
         @torch.inference_mode()
         def measure() -> BaseLosses:
-            on_device = {name: tensor.to(self.task.device) for name, tensor in weights.items()}
+            on_device = self._on_device(weights)
             batches = list(_first_batches(self.task.held_out(None), COMPARED_TOKENS))
             rounded = self._score(on_device, HeldOutSource(iter(batches)))
             with stream.reader.unrounded():
@@ -106,6 +118,23 @@ class HeldOutScorer:
 
         with explain_out_of_memory("comparing the bases", remedy="free the device's memory, and try again"):
             return runner.within_memory(measure, is_evaluation=True) if runner else measure()
+
+    @torch.inference_mode()
+    def chat_scores(self, check: ChatCheck, weights: Mapping[str, Tensor]) -> ChatScores:
+        assert isinstance(self.task, LanguageTask)
+        on_device, former = self._on_device(weights), map(self.task.as_batch, check.former_answers())
+        return ChatScores(self._score(on_device, HeldOutSource(former)), check.endings(on_device))
+
+    @cached_property
+    def _chat_check(self) -> ChatCheck | None:
+        task = self.task
+        if not (isinstance(task, LanguageTask) and task.checks_chat):
+            return None
+        with closing(ChatFormat(task.described)) as chat_format:
+            return ChatCheck(chat_format, task.model)
+
+    def _on_device(self, weights: Mapping[str, Tensor]) -> dict[str, Tensor]:
+        return {name: tensor.to(self.task.device) for name, tensor in weights.items()}
 
     def _text_scorer(self, context: int) -> TextScorer:
         task = self.task
@@ -138,12 +167,12 @@ class HeldOutScorer:
             for number, passages in enumerate(task.held_out_passages())
         )
         mixed = [replace(each, scores=scores) for each, scores in zip(losses.mixed, others, strict=True)]
-        return replace(losses, scores=first, mixed=mixed)
+        chat = self._chat_check and self.chat_scores(self._chat_check, weights)
+        return replace(losses, scores=first, mixed=mixed, chat=chat)
 
     @torch.inference_mode()
     def _measure(self, weights: Mapping[str, Tensor], bytes_max: int | None) -> DocumentLosses:
-        on_device = {name: tensor.to(self.task.device) for name, tensor in weights.items()}
-        task = self.task
+        on_device, task = self._on_device(weights), self.task
         mixed = task.mixed_held_out() if isinstance(task, LanguageTask) and bytes_max is None else ()
         first = self._score(on_device, HeldOutSource(task.held_out(bytes_max), task.overlap))
         return replace(first, mixed=[self._score(on_device, each) for each in mixed])

@@ -113,11 +113,16 @@ class LanguageTask(TunedModel):
         self._seed = spec.seed
         self.device = device
 
+    @property
+    def checks_chat(self) -> bool:
+        """True if the result says whether the model still chats."""
+        return self._general is not None and bool(self.spec.lora) and self.base_chats
+
     def batch(self, number: int) -> Batch:
-        return self._tensors(self._batches.at(number))
+        return self.as_batch(self._batches.at(number))
 
     def batch_of(self, numbers: Integers) -> Batch:
-        return self._tensors(self._batches.select(numbers))
+        return self.as_batch(self._batches.select(numbers))
 
     def records_of(self, numbers: Integers) -> Batch:
         """Return private records, one in each row, padded only to the longest. Its last token is no input."""
@@ -125,23 +130,23 @@ class LanguageTask(TunedModel):
         longest = int(self.private_records.lengths[numbers].max()) - 1
         width = longest + -longest % shape_multiple(self.device)
         rows: list[Any] = [np.ascontiguousarray(each[:, :width]) for each in self._batches.select(numbers)]
-        inputs, targets = self._tensors(PackedSequences(*rows))
+        inputs, targets = self.as_batch(PackedSequences(*rows))
         return inputs._replace(positions=None), targets
 
     def held_out(self, bytes_max: int | None) -> Iterator[Batch]:
         batches = self._held_out(context=self.spec.context, rows=self._evaluated_rows)
         if bytes_max is not None and bytes_max < self.held_out_bytes:
             batches = first_rows(list(batches), bytes_max / self.held_out_bytes)
-        return map(self._tensors, batches)
+        return map(self.as_batch, batches)
 
     def mixed_held_out(self) -> Iterator[HeldOutSource]:
         """Yield the held-out data of each further source of a mixture, then the general text if it is measured."""
         for data in self._mixed_held_out:
             batches = data.held_out(context=self.spec.context, rows=self._evaluated_rows)
-            yield HeldOutSource(map(self._tensors, batches), data.overlap)
+            yield HeldOutSource(map(self.as_batch, batches), data.overlap)
         if general := self._general:
             batches = general.batches(self._evaluated_rows)
-            yield HeldOutSource(map(self._tensors, batches), sequence_counts=general.sequence_counts)
+            yield HeldOutSource(map(self.as_batch, batches), sequence_counts=general.sequence_counts)
 
     def held_out_passages(self) -> Iterator[list[Passage]]:
         """Yield the held-out data for scoring, and then that of each source in ``mixed_held_out``."""
@@ -198,7 +203,7 @@ class LanguageTask(TunedModel):
         text: str = self._tokenizer.decode(tokens, skip_special_tokens=False)
         return text.encode()
 
-    def _tensors(self, packed: PackedSequences) -> Batch:
+    def as_batch(self, packed: PackedSequences) -> Batch:
         return packed_batch(packed, self.device)
 
 

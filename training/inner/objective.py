@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from functools import partial
 from typing import Protocol
 
 import torch
@@ -14,6 +13,7 @@ from gossamer.training.inner.batch_runner import BatchRunner
 from gossamer.training.inner.loss import accumulate_gradient
 from gossamer.training.inner.open_step import OpenStep
 from gossamer.training.inner.precision import MixedPrecision
+from gossamer.training.replay import budget
 
 
 class Objective(Protocol):
@@ -49,7 +49,11 @@ class MeanLoss:
         return self._runner.split(batches)
 
     def accumulate(self, gradient: Tensor, batches: Sequence[Batch], step: OpenStep) -> list[Tensor]:
-        return self._runner.train(batches, partial(self.backward, divisor=step.divisor))
+        def backward(batch: Batch) -> Tensor:
+            is_replayed = any(batch is each for each in step.replayed)
+            return self.backward(batch, step.divisor / budget.WEIGHT if is_replayed else step.divisor)
+
+        return self._runner.train(batches, backward)
 
     def backward(self, batch: Batch, divisor: Tensor) -> Tensor:
         """Accumulate the gradient of the summed loss divided by ``divisor``, and return the undivided loss."""
@@ -59,4 +63,4 @@ class MeanLoss:
     def finish(self, gradient: Tensor, step: OpenStep) -> Tensor:
         if len(step.batches) > 1:
             gradient.mul_(step.divisor / step.target_counts.sum().clamp(min=1))
-        return sum(step.losses, gradient.new_zeros(()))
+        return sum(step.losses[len(step.replayed) :], gradient.new_zeros(()))

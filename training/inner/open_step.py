@@ -31,6 +31,8 @@ class OpenStep:
     rate: float
     swarm_gain: float
     """Like the rate, it is fixed when the step begins, so that all ranks use the same."""
+    replayed: Sequence[Batch] = ()
+    """Single sequences that add to this rank's gradient, but not to the loss or the counts."""
     passes: deque[list[Batch]] | None = None
     """The micro-batches that are left. None if the gradient has to be computed from the start."""
     losses: list[Tensor] = field(default_factory=list)

@@ -9,6 +9,7 @@ Invariants:
 * No non-finite value enters the weights, from either a gradient or a caller.
 * On a CPU with the same thread count and compilation, resuming is bit-identical to never having stopped.
   For large models this holds only if no step ran while the checkpoint was written (see ``Trainer.snapshot``).
+  It does not hold with a replay, whose texts depend on the time that there was to write them.
 """
 
 from __future__ import annotations
@@ -74,6 +75,7 @@ from gossamer.training.outer.swarm_scaling import scaled_rate
 from gossamer.training.pooled_tensors import pooled_empty
 from gossamer.training.privacy.randomness import Entropy
 from gossamer.training.privacy.spent import PrivacySpent
+from gossamer.training.replay.replay import Replay
 from gossamer.training.serialization import read_safetensors, safetensors_parts
 from gossamer.training.spec.models import HuggingFaceSpec
 from gossamer.training.spec.run_spec import RunSpec
@@ -149,6 +151,8 @@ class Trainer:
         self.reader: SharedReader | None = None
         if spec.train.sampling == "disjoint" and self.task.sequences is not None:
             self.reader = reader_of(self.task.sequences, run=spec.train.reading_key(run), peer=peer)
+        self.replay: Replay | None = None
+        """Set by whoever has a folder for it."""
         self.idle_steps = 0
         self._inherited_steps = 0
         self.dropped = DroppedSteps(str(self.device))
@@ -306,7 +310,7 @@ class Trainer:
 
     @property
     def is_within_step(self) -> bool:
-        return self._open_step is not None
+        return self._open_step is not None or bool(self.replay and self.replay.is_writing)
 
     def reading(self) -> ReadingState | None:
         """Return the place in the data. An unfinished step does not count, so a restart reads its sequences again."""
@@ -324,6 +328,8 @@ class Trainer:
 
         Return the summed loss and the target count, or None if the step is suspended.
         """
+        if not (self._open_step or self._write_replay()):
+            return None
         step = self._open_step = self._open_step or self._begin_step()
         while step.update is None or self._runner.has_changed:
             if not self._runner.within_memory(partial(self._accumulate_gradient, step)):
@@ -338,7 +344,21 @@ class Trainer:
         rate = self.rate_factor * rate_in_run(
             self.spec.optimizer, self.spec.train.steps, self.step, self.stage
         )
-        return OpenStep(batches, counts, reading, scaled_rate(rate, self.swarm_gain), self.swarm_gain)
+        rate = scaled_rate(rate, self.swarm_gain)
+        return OpenStep(batches, counts, reading, rate, self.swarm_gain, self._replayed())
+
+    def _write_replay(self) -> bool:
+        """Return False if the writing is suspended."""
+        first, last = self.stage
+        progress = min(max(self.step, first), last) / self.spec.train.steps
+        return not self.replay or self.replay.write(
+            self.step - self.idle_steps, progress, self.should_suspend
+        )
+
+    def _replayed(self) -> Sequence[Batch]:
+        if not (self.replay and isinstance(self.task, LanguageTask)):
+            return ()
+        return [self.task.as_batch(each) for each in self.replay.sequences(self.step)]
 
     def _follow_repair(self) -> None:
         """The momentum from a loss spike would drive the restored weights straight into the next one."""
@@ -365,7 +385,8 @@ class Trainer:
         passes, step.passes, step.update = step.passes, None, None
         if passes is None or self._runner.has_changed:
             self._gradient.zero_()
-            passes, step.losses = deque(self._objective.split(self._own_share(step.batches))), []
+            batches = [*step.replayed, *self._own_share(step.batches)]
+            passes, step.losses = deque(self._objective.split(batches)), []
         while passes:
             step.losses += self._objective.accumulate(self._gradient, passes.popleft(), step)
             if passes and self.should_suspend():
@@ -430,7 +451,10 @@ class Trainer:
     def _trial(self) -> list[Tensor]:
         """Return the loss of a fixed micro-batch of every size that a step has, and a sample of their gradient."""
         share = self._own_share([self.task.batch(0)] * self._steps.batches)
-        by_rows = {rows_in(part): part for batch in share for part in micro_batches(batch, self._runner.rows)}
+        sizes = [self._runner.rows, 1] if self.spec.replay_share else [self._runner.rows]
+        by_rows = {
+            rows_in(part): part for rows in sizes for batch in share for part in micro_batches(batch, rows)
+        }
         targets = sum(part[1].numel() for part in by_rows.values())
         divisor = torch.tensor(TRIAL_HEADROOM * targets, device=self.device)
         self._gradient.zero_()

@@ -37,6 +37,8 @@ ROWS_PER_RANK = 64
 
 STEP_TOKENS_MAX = 1 << 15
 
+REPLAY_SHARE = 0.1
+
 SHARDED_RATE = 3e-4
 """A swarm that sends signs gains from a higher rate, and one machine does as well with it."""
 
@@ -63,7 +65,7 @@ class AdapterPretraining:
     def applied_to(self, spec: RunSpec) -> RunSpec:
         """Turn a fine-tune into continued pretraining. Until it is ``sized``, its steps are short enough to time."""
         sized = self.sized(with_pretraining_held_out(spec, for_gpus=self.for_gpus), self.usual_tokens)
-        return replace(sized, train=spec.train)
+        return replace(sized, train=spec.train, data=replace(sized.data, replay=REPLAY_SHARE))
 
     def sized(self, spec: RunSpec, tokens: float) -> RunSpec:
         """Return ``spec`` with the adapters and the step size for a run of ``tokens``. Its steps stay as they are."""
@@ -103,7 +105,7 @@ class AdapterPretraining:
 def with_tuning_steps(spec: RunSpec) -> RunSpec:
     """Turn continued pretraining back into a fine-tune, with the same adapters and rows."""
     spec = with_step_size(spec, min(spec.step_tokens, TOKENS_PER_STEP), tokens=0)
-    return replace(spec, data=replace(spec.data, measure_forgetting=UNSET))
+    return replace(spec, data=replace(spec.data, measure_forgetting=UNSET, replay=UNSET))
 
 
 def _nearest_power_of_two(value: float) -> int:

@@ -312,6 +312,14 @@ class RunSpec(Section, frozen=True, dict=True):
         return not isinstance(self.data, NpzDataSpec) and self.data.measure_forgetting is True
 
     @property
+    def questions(self) -> tuple[str, ...]:
+        return () if isinstance(self.data, NpzDataSpec) else self.data.questions or ()
+
+    @property
+    def replay_share(self) -> float:
+        return 0.0 if isinstance(self.data, NpzDataSpec) else self.data.replay or 0.0
+
+    @property
     def shared_sources(self) -> list[tuple[SharedDataSpec, float]]:
         """All data that the run brings, each source with its share of the tokens."""
         mixed = [(each, each.share) for each in self.mixed_sources]
@@ -356,6 +364,8 @@ class RunSpec(Section, frozen=True, dict=True):
             raise ValueError(
                 "data.pairs needs a Hugging Face model, no [privacy] section, and adapters in one-byte mode: remove it"
             )
+        if self.replay_share and (self.privacy or self.one_byte or not self.lora):
+            raise ValueError("data.replay needs adapters, and no [privacy] or [one_byte] section: remove it")
         is_pretrained = isinstance(self.model, HuggingFaceSpec) and not self.is_from_scratch
         if self.measures_forgetting and (self.one_byte or not is_pretrained):
             raise ValueError(

@@ -37,6 +37,9 @@ UpdateWire = Literal["fp32", "bf16", "int8", "e3m0", "nf2", "nf2z", "sign", "top
 PEER_ID_PATTERN = "12D3KooW[1-9A-HJ-NP-Za-km-z]{44}"
 StewardId = Annotated[str, Meta(pattern=rf"^{PEER_ID_PATTERN}\Z")]
 STEWARDS_MAX = 16
+REPLAY_MAX = 0.5
+QUESTIONS_MAX, QUESTION_CHARS_MAX = 8, 500
+Question = Annotated[str, Meta(min_length=1, max_length=QUESTION_CHARS_MAX)]
 
 
 class SentencePairsSpec(Section, frozen=True, kw_only=True):
@@ -62,6 +65,14 @@ class _TextSpec(Section, frozen=True, kw_only=True, tag_field="source"):
     """The verdict also shows the loss on a small built-in sample of general English text, which is never trained
     on. It needs a pretrained model.
     """
+    replay: Annotated[float, Meta(gt=0, le=REPLAY_MAX)] | UnsetType = UNSET
+    """This share of the trained tokens rehearses what the untrained model writes: chats, or plain text if it cannot
+    chat. They come on top of each step's data. It needs adapters, and neither privacy nor one-byte mode.
+    """
+    questions: Annotated[tuple[Question, ...], Meta(min_length=1, max_length=QUESTIONS_MAX)] | UnsetType = (
+        UNSET
+    )
+    """The result shows the model's answers to these questions, before and after the run. They are never trained."""
     pairs: SentencePairsSpec | UnsetType = UNSET
     """Sentence pairs for the result. They need a Hugging Face model."""
 

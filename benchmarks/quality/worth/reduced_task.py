@@ -31,10 +31,10 @@ class ReducedTask(LanguageTask):
         if embedding.weight.requires_grad:
             self.model.set_input_embeddings(_PartlyTrainedEmbedding(embedding.weight, vocabulary, rank_of))
 
-    def _tensors(self, packed: PackedSequences) -> Batch:
+    def as_batch(self, packed: PackedSequences) -> Batch:
         ranks = self._rank_of[np.maximum(packed.targets, 0)]
         targets = np.where(packed.targets == IGNORE_INDEX, IGNORE_INDEX, ranks)
-        return super()._tensors(packed._replace(targets=targets))
+        return super().as_batch(packed._replace(targets=targets))
 
 
 class _PartlyTrainedEmbedding(nn.Module):

@@ -231,7 +231,7 @@ def _example_rows(examples: Sequence[Example]) -> Iterator[tuple[str, str]]:
     for each in examples:
         texts = {
             "text" if each.is_continuation else "question": each.question,
-            "  data": each.expected,
+            **({"  data": each.expected} if each.expected else {}),
             "  before": each.before,
             "  after": each.after,
         }

@@ -4,7 +4,7 @@ import pytest
 import torch
 import transformers
 
-from gossamer.training.chat.decoding import Decoder, with_weights
+from gossamer.training.chat.decoding import BatchDecoder, Decoder, with_weights
 from gossamer.training.inner.execution import checkpoint_layers
 from gossamer.training.models.adapters import lora
 from gossamer.training.models.forward.packed_inputs import take_packed_inputs
@@ -46,6 +46,19 @@ def test_logits_match_a_full_pass_as_the_conversation_grows_and_changes(kind):
     growing = [TOKENS[:length] for length in range(5, 12)]
     for tokens in [*growing, TOKENS, TOKENS, [*TOKENS[:9], 40, 41], TOKENS[:3], [50], TOKENS[4:]]:
         torch.testing.assert_close(decoder.next_logits(tokens), uncached(model, tokens), atol=1e-4, rtol=1e-4)
+
+
+@pytest.mark.parametrize("kind", sorted(CACHES.keys() - {"long rope"}))
+def test_a_batch_has_the_logits_of_its_sequences_while_some_of_them_end(kind):
+    model = build(kind)
+    decoder, rows, start = BatchDecoder(model), [TOKENS, TOKENS[::-1], [20 + each for each in TOKENS]], 0
+    for end in range(3, 10):
+        logits = decoder.advance([row[start:end] for row in rows])
+        expected = torch.stack([uncached(model, row[:end]) for row in rows])
+        torch.testing.assert_close(logits, expected, atol=1e-4, rtol=1e-4)
+        kept = {4: [0, 2], 7: [1]}.get(end, range(len(rows)))
+        decoder.keep(kept)
+        rows, start = [rows[number] for number in kept], end
 
 
 def test_only_new_tokens_are_computed():

@@ -63,6 +63,19 @@ def inject_adapters(model: nn.Module, lora: LoraSpec, targets: Mapping[str, nn.M
         raise _not_adaptable(f"it does not treat {name} as requested")
 
 
+def change_nothing(trained: Mapping[str, Tensor]) -> bool:
+    return not any(tensor.any() for name, tensor in trained.items() if ".lora_A." not in name)
+
+
+def turn_off(model: Any) -> None:
+    """Make ``model`` skip its adapters and deltas. peft's own switch would freeze the parameters of all copies."""
+    for _, layer in _adapted(model):
+        layer._disable_adapters = True
+    for module in model.modules():
+        if isinstance(module, token_deltas.TokenDeltas):
+            module.is_on = False
+
+
 def adapter_config(model: Any, lora: LoraSpec) -> Any:
     """Return peft's config for the adapters that ``model`` has."""
     config = _config(lora, {name: layer.get_base_layer() for name, layer in _adapted(model)})

@@ -31,6 +31,7 @@ class TokenDeltas(nn.Embedding):
     index: Tensor
     slots: Tensor
     """The row of each token of the vocabulary, or -1."""
+    is_on = True
 
     def __init__(self, ids: Sequence[int], like: Tensor) -> None:
         zeros = torch.zeros(len(ids), like.shape[1], device=like.device)
@@ -112,7 +113,8 @@ def _is_tied(model: Any) -> bool:
 @functools.cache
 def _subclass(base: Any, adjust: Callable[[Any, Tensor, Tensor], Tensor]) -> type:
     def forward(layer: Any, inputs: Tensor) -> Tensor:
-        return adjust(layer, inputs, base.forward(layer, inputs))
+        frozen: Tensor = base.forward(layer, inputs)
+        return adjust(layer, inputs, frozen) if layer.token_deltas.is_on else frozen
 
     return type(base.__name__, (base,), {"forward": forward})
 

@@ -21,7 +21,7 @@ from gossamer.training.models.pretrained import Pretrained
 from gossamer.training.models.streaming.loading import RESIDENT_FP32, BaseDtype, FrozenBase, load_frozen
 from gossamer.training.models.templates.chat_templates import ChatTemplate
 from gossamer.training.models.templates.prompt_style import PromptStyle
-from gossamer.training.models.tuning.learned_template import chats_after
+from gossamer.training.models.tuning.learned_template import chats_after, has_learned_template
 from gossamer.training.spec.models import HuggingFaceSpec
 from gossamer.training.spec.run_spec import RunSpec
 
@@ -59,6 +59,11 @@ class TunedModel:
     @property
     def vocabulary(self) -> int:
         return int(self.model.get_input_embeddings().num_embeddings)
+
+    @cached_property
+    def base_chats(self) -> bool:
+        """True if the base model can chat without any adapters."""
+        return has_learned_template(self.pretrained, self.folder)
 
     @cached_property
     def chats(self) -> bool:

@@ -83,7 +83,7 @@ export class Comparison {
     if (this.asking) return;
     this.input.value = question.replaceAll("\n", " ");
     for (const [side, text] of Object.entries({ base: before, tuned: after })) this.fill(side, text, text ? "" : EMPTY);
-    this.find(".remark").textContent = `The ${continues ? "continuation" : "answer"} in your data: ${expected}`;
+    this.say(".remark", expected && `The ${continues ? "continuation" : "answer"} in your data: ${expected}`);
   }
 
   async ask(question) {

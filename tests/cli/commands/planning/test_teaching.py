@@ -57,14 +57,32 @@ def test_a_short_time_gets_small_steps(gossamer):
     assert spec.step_tokens <= 256
 
 
-def test_the_plan_says_what_is_trained_and_what_is_forgotten(gossamer):
+def test_the_plan_says_what_is_trained_and_that_a_base_model_will_not_chat(gossamer):
     write_notes(MUCH)
     rows = shown_rows(gossamer, "--share-data")
     assert "rank 16" in rows["trains"]
     assert "100% of the text" in rows["trains"]
-    assert rows["forgets"].endswith("at the end: --data HuggingFaceFW/fineweb-edu:sample-10BT --mix 90,10")
+    assert rows["replay"].startswith("10% of the tokens rehearse texts")
+    assert "up to 22%" in rows["replay"]
+    assert rows["chat"].startswith("no: ")
     assert "note" not in rows
     assert {"time", "needs", "traffic", "text"} <= rows.keys()
+
+
+def test_an_instruct_model_replays_its_chats_and_answers_the_founder_s_questions(gossamer):
+    save_model(Path("model"), "llama", chat=CHATML)
+    rows = shown_rows(gossamer, "--question=Sut wyt ti?", '--question=Beth yw "dafad"?')
+    assert rows["replay"].startswith("10% of the tokens rehearse chats")
+    assert not {"chat", "forgets"} & rows.keys()
+    spec = load_run_spec(Path("shown.toml"))
+    assert (spec.replay_share, spec.questions) == (0.1, ("Sut wyt ti?", 'Beth yw "dafad"?'))
+    assert gossamer("train", "new", "long.toml", *INPUTS, f"--question={'?' * 501}").code == ExitCode.USAGE
+
+
+def test_a_run_of_all_weights_has_no_replay_and_gets_advice_instead(gossamer):
+    shown = gossamer("train", "new", "shown.toml", *INPUTS, "--full", "--share-data")
+    assert "at the end: --data HuggingFaceFW/fineweb-edu:sample-10BT --mix 90,10" in shown.out
+    assert load_run_spec(Path("shown.toml")).replay_share == 0
 
 
 def test_a_mixture_needs_no_advice_on_forgetting(gossamer):
@@ -82,7 +100,6 @@ def test_a_source_that_would_be_memorized_gets_a_weight_that_fits(gossamer):
     write_notes(MUCH // 4)
     rows = shown_rows(gossamer, "--share-data", "--data=chats.jsonl", "--mix=90,10")
     assert rows["warning"].startswith("source 2 would be read about")
-    assert rows["forgets"].endswith("--mix 81,9,10")
     assert "chat" not in rows
 
     _, facts = planned(gossamer, "--lora", "--share-data", "--data=chats.jsonl", *rows["fix"].split()[-2:])

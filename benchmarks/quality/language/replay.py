@@ -1,0 +1,169 @@
+"""Teach a model a language with and without the replay, in equal time, and measure what it keeps.
+
+    python -m benchmarks.quality.language.replay [--model SmolLM2-135M-Instruct] [--language it] [--steps N]
+
+The run with the replay has the spec that the planner writes. The other gets as many more steps as fit into the time
+that the replay took, including its writing. Times are those of the CPU.
+"""
+
+from __future__ import annotations
+
+import argparse
+import itertools
+import math
+import statistics
+import tempfile
+import time
+from collections.abc import Sequence
+from contextlib import closing
+from functools import cached_property
+from pathlib import Path
+
+import torch
+import trio
+from huggingface_hub import snapshot_download
+from msgspec import UNSET
+from msgspec.structs import replace
+
+from benchmarks.quality.language.texts import FOLDER, corpus, file_of
+from benchmarks.quality.worth.__main__ import set_up_trials
+from gossamer.node.base.base import spec_based_on
+from gossamer.node.home.config import NodeConfig
+from gossamer.node.planning.length import with_warmup_for
+from gossamer.node.planning.new_run import plan_run
+from gossamer.node.planning.request import DataUsage, LengthRequest, RunRequest
+from gossamer.training.chat.chat_check import ChatCheck
+from gossamer.training.chat.prompts import ChatFormat
+from gossamer.training.data.loading.location import DataLocation
+from gossamer.training.inner.language_task import LanguageTask
+from gossamer.training.inner.trainer import Trainer
+from gossamer.training.models.pretrained import Pretrained
+from gossamer.training.replay.replay import Replay
+from gossamer.training.spec.run_spec import RunSpec
+
+MODELS = {
+    "SmolLM2-135M-Instruct": "HuggingFaceTB/SmolLM2-135M-Instruct",
+    "SmolLM2-135M": "HuggingFaceTB/SmolLM2-135M",
+    "pythia-14m": "EleutherAI/pythia-14m",
+    "pythia-70m": "EleutherAI/pythia-70m",
+    "distilgpt2": "distilbert/distilgpt2",
+}
+DOCUMENTS = 30
+HELD_OUT_BYTES = 8 << 10
+
+FORMS = (
+    "Define {} in one sentence.",
+    "Name one use of {}.",
+    "Make up a slogan for {}.",
+    "Use the words '{}' in a sentence.",
+    "Three adjectives for {}, please.",
+    "Alive or not alive: {}?",
+    "Pick a title for an essay on {}.",
+    "State one drawback of {}.",
+    "Complete the sentence: I like {} because",
+    "Turn this into a question: She saw {}.",
+)
+TOPICS = (
+    "rain",
+    "a violin",
+    "bread",
+    "honey",
+    "a bicycle",
+    "copper",
+    "an owl",
+    "wool",
+    "a ladder",
+    "the sea",
+)
+QUESTIONS = [form.format(topic) for topic, form in itertools.product(TOPICS, FORMS)]
+"""No replayed question begins like any of them."""
+
+
+class Trial:
+    def __init__(self, model: str, language: str, steps: int, seed: int) -> None:
+        self._folder = Path(snapshot_download(model, allow_patterns=["*.json", "*.txt", "model.safetensors"]))
+        self._data = file_of(corpus(language).train[:DOCUMENTS])
+        request = RunRequest(
+            name="replay",
+            model=str(self._folder),
+            data=self._data,
+            lora=True,
+            length=LengthRequest(steps=steps),
+            usage=DataUsage(held_out=0.08),
+        )
+        planned = plan_run(request, NodeConfig(device="cpu", threads=1), lambda _: None).spec
+        planned = replace(planned, seed=seed, data=replace(planned.data, held_out_bytes=HELD_OUT_BYTES))
+        self.spec = trio.run(spec_based_on, planned, self._folder)
+        self.untrained = self.trainer(self.spec)
+
+    def trainer(self, spec: RunSpec) -> Trainer:
+        task = LanguageTask(
+            spec,
+            Pretrained.read(self._folder),
+            DataLocation(self._data, cache=FOLDER / "tokens"),
+            part=None,
+            seed=b"%d" % spec.seed,
+            device=torch.device("cpu"),
+            folder=self._folder,
+        )
+        return Trainer(spec, task, run=b"%d" % spec.seed, peer="")
+
+    def with_replay(self) -> tuple[Trainer, float, float]:
+        """Also return the time of the run, and that of a step without a replayed sequence."""
+        trainer, plain_s, began_s = self.trainer(self.spec), [], time.process_time()
+        assert isinstance(trainer.task, LanguageTask)
+        with tempfile.TemporaryDirectory() as folder:
+            seed = b"%d" % self.spec.seed
+            replay = trainer.replay = Replay(self.spec, trainer.task, Path(folder), seed, time.process_time)
+            for step in range(self.spec.train.steps):
+                step_began_s = time.process_time()
+                trainer.run_slice(1)
+                if not replay.sequences(step):
+                    plain_s.append(time.process_time() - step_began_s)
+        seconds = time.process_time() - began_s
+        print(f"writing {replay.pool.tokens:,} tokens took {replay.pool.seconds / seconds:.1%} of the run")
+        return trainer, seconds, statistics.median(plain_s)
+
+    def without_replay(self, steps: int) -> tuple[Trainer, float]:
+        spec = with_warmup_for(replace(self.spec, data=replace(self.spec.data, replay=UNSET)), steps)
+        trainer, began_s = self.trainer(spec), time.process_time()
+        trainer.run_slice(steps)
+        return trainer, time.process_time() - began_s
+
+    def figures(self, trainer: Trainer) -> str:
+        losses = trainer.document_losses()
+        text = f"loss on the language {losses.mean:.4f}, on general text {losses.mixed[-1].mean:.4f}"
+        if self._check is None:
+            return text
+        chat = trainer.scorer.chat_scores(self._check, trainer.layout.views(trainer.read()))
+        ended = f"{sum(chat.endings)} of {len(chat.endings)} answers end"
+        return f"{text}, on former answers {chat.former_answers.mean:.4f}; {ended}"
+
+    @cached_property
+    def _check(self) -> ChatCheck | None:
+        task = self.untrained.task
+        assert isinstance(task, LanguageTask)
+        if not task.chats:
+            return None
+        with closing(ChatFormat(task.described)) as chat_format:
+            return ChatCheck(chat_format, task.model, QUESTIONS)
+
+
+def main(argv: Sequence[str] | None = None) -> None:
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawTextHelpFormatter)
+    parser.add_argument("--model", choices=MODELS, default="SmolLM2-135M-Instruct")
+    parser.add_argument("--language", default="it", help="the defaults were chosen on cs")
+    parser.add_argument("--steps", type=int, default=60)
+    parser.add_argument("--seed", type=int, default=1)
+    arguments = parser.parse_args(argv)
+    set_up_trials()
+    trial = Trial(MODELS[arguments.model], arguments.language, arguments.steps, arguments.seed)
+    print(f"untrained: {trial.figures(trial.untrained)}")
+    trainer, seconds, step_s = trial.with_replay()
+    print(f"with replay, {trainer.tokens:,} tokens in {seconds:.0f} s: {trial.figures(trainer)}")
+    trainer, seconds = trial.without_replay(math.ceil(seconds / step_s))
+    print(f"without, {trainer.tokens:,} tokens in {seconds:.0f} s: {trial.figures(trainer)}")
+
+
+if __name__ == "__main__":
+    main()

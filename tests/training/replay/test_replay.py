@@ -1,0 +1,244 @@
+"""The untrained model writes within its share of the time, and steps rehearse what it wrote."""
+
+import itertools
+import json
+import random
+from contextlib import closing
+
+import numpy as np
+import pytest
+import torch
+from msgspec import UNSET
+from msgspec.structs import replace
+
+from gossamer.training.chat.chat_check import QUESTIONS, ChatCheck
+from gossamer.training.chat.decoding import without_adapters
+from gossamer.training.chat.lockstep import Lockstep, until
+from gossamer.training.chat.prompts import ChatFormat
+from gossamer.training.chat.sampling import Sampling
+from gossamer.training.data.batches.windows import IGNORE_INDEX
+from gossamer.training.data.loading.location import DataLocation
+from gossamer.training.inner.trainer import Trainer
+from gossamer.training.models.pretrained import Pretrained
+from gossamer.training.replay import budget
+from gossamer.training.replay.pool import Pool
+from gossamer.training.replay.replay import Replay
+from gossamer.training.replay.scripts import Chats
+from gossamer.training.replay.topics import QUESTION_OPENINGS
+from gossamer.training.spec.token_rows import pack_rows
+from tests.node.result.tuned_runs import save_base
+from tests.training.data_files import write_stories
+from tests.training.inner.language_tasks import merging_spec
+from tests.training.tiny_models import CHATML, save_model
+
+THINKING = CHATML + "{%- if add_generation_prompt and enable_thinking is false %}<think></think>{%- endif %}"
+STEP_S, PASS_S = 100.0, 1.0
+
+
+class Run:
+    """A trainer on a clock that advances by a fixed time for each step, and for each pass of the writing."""
+
+    def __init__(self, folder, steps=60, replay=0.1):
+        spec = merging_spec(Pretrained.read(folder / "base"), "text", "[model.lora]\nrank = 4")
+        lora = replace(spec.lora, train_rows=pack_rows(range(40)))
+        self.spec = replace(
+            spec,
+            model=replace(spec.model, lora=lora),
+            data=replace(spec.data, replay=replay, measure_forgetting=True),
+            train=replace(spec.train, steps=steps),
+        )
+        data = DataLocation(folder / "texts")
+        self.trainer = Trainer.build(self.spec, data, device="cpu", folder=folder / "base")
+        self.now_s = self.passes = 0
+        if replay:
+            self.trainer.replay = Replay(
+                self.spec, self.trainer.task, folder / "replay", b"a", lambda: self.now_s
+            )
+            self.trainer.replay._writer._model.register_forward_pre_hook(self._count_pass)
+
+    def _count_pass(self, *_):
+        self.now_s, self.passes = self.now_s + PASS_S, self.passes + 1
+
+    def take(self, steps):
+        reports = []
+        for _ in range(steps):
+            reports.append(self.trainer.run_slice(1))
+            self.now_s += STEP_S
+        return reports
+
+    @property
+    def weights(self):
+        return self.trainer.layout.views(self.trainer.read())
+
+
+@pytest.fixture
+def folder(tmp_path):
+    save_base(tmp_path / "base", has_start=False)
+    write_stories(tmp_path / "texts")
+    return tmp_path
+
+
+def test_the_replay_keeps_the_former_answers_and_changes_neither_the_counts_nor_the_first_step(folder):
+    runs = Run(folder), Run(folder, replay=UNSET)
+    before = runs[0].trainer.scorer.with_scores(runs[0].weights).chat
+    assert len(before.endings) == len(QUESTIONS)
+    first, plain = (run.take(2) for run in runs)
+    assert first == plain
+    for run in runs:
+        run.take(58)
+    assert runs[0].trainer.tokens == runs[1].trainer.tokens
+    kept, lost = (
+        run.trainer.scorer.with_scores(run.weights).chat.former_answers.mean - before.former_answers.mean
+        for run in runs
+    )
+    assert kept < 0.8 * lost
+
+
+def test_the_first_step_waits_for_nothing(folder):
+    run = Run(folder)
+    run.take(1)
+    assert run.passes == 0
+    run.take(1)
+    assert run.passes > 0
+
+
+@pytest.mark.parametrize("steps", [2, 4, 30])
+def test_writing_takes_at_most_a_tenth_of_the_run(folder, steps):
+    run = Run(folder, steps)
+    run.take(steps)
+    assert 0 < run.passes * PASS_S == run.trainer.replay.pool.seconds <= steps * STEP_S / 10
+
+
+def test_a_long_run_of_a_slow_writer_stays_within_its_time_and_its_disk():
+    step_s, batch_s, steps, writing_s, written = 14.0, 45.0, 30_000, 0.0, 0
+    for step in range(1, steps):
+        spent = budget.Spent(step * step_s, writing_s, step * 3640, written, step / steps)
+        if seconds := min(batch_s, budget.writing_time(spent)):
+            writing_s, written = writing_s + seconds, written + 12_000
+        assert writing_s <= step * step_s / 10 + batch_s
+    assert budget.POOL_TOKENS_MAX <= written <= budget.POOL_TOKENS_MAX + 12_000
+
+
+def test_a_restart_keeps_the_texts_and_the_time_that_they_took(folder):
+    first = Run(folder)
+    first.take(3)
+    second = Run(folder)
+    second.trainer.load(first.trainer.save())
+    second.take(3)
+    assert second.passes == 0
+    assert second.trainer.replay.pool.seconds == first.passes * PASS_S
+    assert any(second.trainer.replay.sequences(step) for step in range(9))
+
+
+def test_a_damaged_file_is_reported_and_replaced(folder, log_entries):
+    Run(folder).take(2)
+    (folder / "replay/0.safetensors").write_bytes(b"damaged")
+    run = Run(folder)
+    run.take(2)
+    assert any("damaged file" in each["event"] for each in log_entries)
+    assert run.trainer.replay.pool.tokens > 0
+
+
+def test_writing_is_suspended_for_the_node_s_commands(folder):
+    run = Run(folder)
+    run.take(1)
+    run.trainer.should_suspend = lambda: True
+    assert (run.trainer.run_slice(1).steps, run.passes, run.trainer.is_within_step) == (0, 1, True)
+    run.trainer.should_suspend = lambda: False
+    assert (run.trainer.run_slice(1).steps, run.trainer.is_within_step) == (1, False)
+
+
+def test_fewer_texts_are_written_at_once_if_memory_runs_out(folder):
+    def limit(_, arguments, keywords):
+        if len(keywords["input_ids"]) > 4:
+            raise torch.OutOfMemoryError
+
+    run = Run(folder)
+    run.trainer.replay._writer._model.register_forward_pre_hook(limit, with_kwargs=True)
+    run.take(2)
+    assert 0 < run.trainer.replay.pool.tokens <= 4 * run.spec.model.context
+
+
+def test_a_tenth_of_the_tokens_is_replayed(folder):
+    run = Run(folder)
+    run.take(2)
+    replayed = sum(len(run.trainer.replay.sequences(step)) for step in range(90))
+    assert replayed / (replayed + 90 * run.spec.train.batch) == pytest.approx(0.1, abs=0.005)
+
+
+def test_the_writer_is_the_untrained_model_whatever_the_adapters_have_learned(folder):
+    run, tokens = Run(folder), torch.arange(30)[None]
+    model = run.trainer.task.model
+    before = model(tokens).detach()
+    run.trainer.write(torch.rand(run.trainer.layout.total))
+    torch.testing.assert_close(without_adapters(model)(input_ids=tokens).logits, before)
+    assert not torch.allclose(model(tokens), before)
+    assert all(each.requires_grad for name, each in model.named_parameters() if "lora_" in name)
+
+
+def test_the_targets_of_a_stored_text_follow_the_model_s_probabilities(folder):
+    model = without_adapters(Run(folder).trainer.task.model)
+    texts = Lockstep(model, [until([7, 8, 9], (), 0) for _ in range(400)], Sampling(), seed=0, draws=8)
+    list(texts.passes(8))
+    pool, rng = Pool(folder / "pool", context=3), random.Random(0)
+    pool.add(texts.writings, texts.shared, 1.0)
+    tokens, _, targets = map(np.concatenate, zip(*(pool.sample(rng) for _ in range(2000)), strict=True))
+    assert (tokens == [7, 8, 9]).all()
+    assert (targets[:, :2] == IGNORE_INDEX).all()
+    expected = model(input_ids=torch.tensor([[7, 8, 9]])).logits[0, -1].softmax(0).detach().numpy()
+    assert np.abs(np.bincount(targets[:, 2], minlength=len(expected)) / 2000 - expected).max() < 0.04
+
+
+def scripted(script, chat_format, replies):
+    """Return the text of ``script``, if the model writes ``replies`` in turn."""
+    tokenizer, tokens = chat_format.tokenizer, next(script)
+    for reply in itertools.cycle(replies):
+        for token in tokenizer.encode(reply, add_special_tokens=False).ids:
+            try:
+                tokens = tokens + script.send(token)
+            except StopIteration:
+                return tokenizer.decode(tokens, skip_special_tokens=False)
+
+
+@pytest.mark.parametrize("question_end", ["?", "<|im_end|>"])
+def test_chats_have_the_template_s_form_varied_questions_several_turns_and_thinking(tmp_path, question_end):
+    save_model(tmp_path, "llama", chat=THINKING)
+    with closing(ChatFormat(Pretrained.read(tmp_path))) as chat_format:
+        scripts = Chats(chat_format).sample(30, random.Random(0))
+    chats = [scripted(each, chat_format, [f" Q{question_end}", "A<|im_end|>"]) for each in scripts]
+    question = " Q" + question_end.removesuffix("<|im_end|>")
+    forms, openings = set(), set()
+    for chat in chats:
+        opening, rest = chat.removeprefix("<|im_start|>user\n").split(question, 1)
+        openings.add(opening)
+        forms.add(rest)
+    thinking = "<|im_end|>\n<|im_start|>assistant\nA"
+    plain = thinking.replace("A", "<think></think>A")
+    turn = f"<|im_end|>\n<|im_start|>user\n{question}{plain}"
+    assert forms == {thinking, plain, plain + turn, plain + 2 * turn}
+    assert len(openings) == 30
+
+
+def test_a_base_model_replays_plain_text_and_has_no_chat_check(tmp_path):
+    save_model(tmp_path / "base", "llama")
+    write_stories(tmp_path / "texts")
+    run = Run(tmp_path)
+    run.take(2)
+    tokenizer = Pretrained.read(tmp_path / "base").open_tokenizer()
+    assert "User:" not in tokenizer.decode(run.trainer.replay.pool.sample(random.Random(0)).tokens[0])
+    assert run.trainer.scorer.with_scores(run.weights).chat is None
+
+
+def test_answers_end_only_with_the_end_of_a_turn(tmp_path):
+    model = save_model(tmp_path, "llama", chat=CHATML)
+    end = json.loads((tmp_path / "generation_config.json").read_text())["eos_token_id"]
+    with closing(ChatFormat(Pretrained.read(tmp_path))) as chat_format:
+        checks = {bias: ChatCheck(chat_format, model, QUESTIONS[:3]) for bias in (50.0, -50.0)}
+    for bias, check in checks.items():
+        model.lm_head.bias = torch.nn.Parameter(torch.zeros(model.config.vocab_size))
+        model.lm_head.bias.data[end] = bias
+        assert check.endings({}) == [bias > 0] * 3
+
+
+def test_no_question_of_the_check_begins_like_a_replayed_one():
+    assert not [each for each in QUESTIONS if each.startswith(QUESTION_OPENINGS)]

@@ -1,0 +1,57 @@
+"""How much is replayed, and when the untrained model writes. No I/O."""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+from gossamer.training.spec.run_spec import RunSpec
+
+WEIGHT = 3.0
+"""A replayed token counts this many times in the loss, which costs less time than replaying more."""
+TIME_SHARE = 0.1
+"""Writing takes at most this much of the time of a member's steps."""
+USES = 8
+"""Writing goes on only until an average token is replayed this many times."""
+POOL_TOKENS_MAX = 1 << 23
+POOL_BYTES_PER_TOKEN = 40
+
+
+def time_factor(share: float) -> float:
+    """Return how many times as long a run takes at most, if it replays this ``share`` of its tokens."""
+    return (1 + TIME_SHARE) / (1 - share) if share else 1.0
+
+
+def tokens_per_step(spec: RunSpec) -> float:
+    return spec.step_tokens * spec.replay_share / (1 - spec.replay_share) if spec.replay_share else 0.0
+
+
+def disk_bytes(spec: RunSpec) -> int:
+    replayed = spec.train.steps * tokens_per_step(spec)
+    return round(POOL_BYTES_PER_TOKEN * _needed(replayed))
+
+
+def _needed(replayed_tokens: float) -> float:
+    return min(replayed_tokens / USES, POOL_TOKENS_MAX)
+
+
+class Spent(NamedTuple):
+    """What a member has done in the whole run."""
+
+    training_s: float
+    writing_s: float
+    replayed_tokens: float
+    written_tokens: int
+    progress: float
+    """The share of the run that is over."""
+
+
+def writing_time(spent: Spent) -> float:
+    """Return how long a batch of texts that begins now may take. It is 0 if none is due.
+
+    A batch may borrow from the rest of the run, and the next one waits until the steps have repaid that.
+    """
+    if not spent.progress or spent.written_tokens >= _needed(spent.replayed_tokens):
+        return 0.0
+    if spent.writing_s > TIME_SHARE * spent.training_s:
+        return 0.0
+    return max(0.0, TIME_SHARE * spent.training_s / spent.progress - spent.writing_s)

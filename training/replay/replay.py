@@ -1,0 +1,69 @@
+"""A trainer's replay. Its sequences come on top of a step's own, and count in neither its loss nor its tokens."""
+
+from __future__ import annotations
+
+import math
+import random
+import time
+from collections.abc import Callable, Iterator
+from pathlib import Path
+
+from gossamer.training.models.tuning.tuned_model import TunedModel
+from gossamer.training.replay.budget import Spent, tokens_per_step, writing_time
+from gossamer.training.replay.pool import Pool
+from gossamer.training.replay.writer import Writer
+from gossamer.training.spec.run_spec import RunSpec
+from gossamer.training.tokens.dataset import PackedSequences
+
+
+class Replay:
+    """Of the processes that share a ``folder``, only one may call ``write``."""
+
+    def __init__(
+        self,
+        spec: RunSpec,
+        tuned: TunedModel,
+        folder: Path,
+        seed: bytes,
+        clock: Callable[[], float] = time.perf_counter,
+    ) -> None:
+        self._context = tuned.spec.context
+        self._tokens_per_step = tokens_per_step(spec)
+        self.pool = Pool(folder, self._context)
+        self._writer = Writer(tuned, self.pool, seed, clock)
+        self._seed = seed
+        self._clock = clock
+        self._passes: Iterator[None] | None = None
+        self._stepped_s: float | None = None
+        self._step_s = math.inf
+        """The shortest time between two steps, which includes neither warming up nor waiting."""
+
+    @property
+    def is_writing(self) -> bool:
+        return self._passes is not None
+
+    def sequences(self, step: int) -> list[PackedSequences]:
+        """Return the single sequences to replay in ``step``. A short step has one only now and then."""
+        self.pool.refresh()
+        before, after = (math.ceil(at * self._tokens_per_step / self._context) for at in (step, step + 1))
+        rng = random.Random(b"%b%d" % (self._seed, step))
+        return [self.pool.sample(rng) for _ in range(after - before)] if self.pool.tokens else []
+
+    def write(self, steps: int, progress: float, should_suspend: Callable[[], bool]) -> bool:
+        """Write what is due after this member's ``steps``. Call it before each step, until it returns True."""
+        self._passes = self._passes or self._begin(steps, progress)
+        for _ in self._passes or ():
+            if should_suspend():
+                return False
+        self._passes, self._stepped_s = None, self._clock()
+        return True
+
+    def _begin(self, steps: int, progress: float) -> Iterator[None] | None:
+        if self._stepped_s is None:
+            return None
+        self._step_s = min(self._step_s, self._clock() - self._stepped_s)
+        spent = Spent(
+            steps * self._step_s, self.pool.seconds, steps * self._tokens_per_step, self.pool.tokens, progress
+        )
+        seconds = writing_time(spent)
+        return self._writer.passes(seconds) if seconds else None

@@ -1,0 +1,80 @@
+"""What the untrained model is made to write: whole chats if it can chat, and otherwise plain texts."""
+
+from __future__ import annotations
+
+import random
+from functools import cached_property
+from typing import Protocol, TypeVar
+
+from gossamer.training.chat.lockstep import Script, until
+from gossamer.training.chat.prompts import ChatFormat, Markup
+from gossamer.training.chat.sampling import Sampling
+from gossamer.training.replay.topics import QUESTION_OPENINGS, TEXT_OPENINGS
+
+T = TypeVar("T")
+
+QUESTION_TOKENS_MAX = 40
+ANSWER_TOKENS_MAX = 1024
+TEXT_TOKENS_MAX = 256
+TURNS_MAX = 3
+THINKING_SHARE = 1 / 3
+
+
+class Scripts(Protocol):
+    sampling: Sampling
+
+    def sample(self, count: int, rng: random.Random) -> list[Script]: ...
+
+
+class Texts:
+    sampling = Sampling(temperature=1.0, top_k=0, top_p=0.95)
+
+    def __init__(self, chat_format: ChatFormat) -> None:
+        self._beginnings = [chat_format.beginning(opening) for opening in TEXT_OPENINGS]
+        self._ends = chat_format.text_ends
+
+    def sample(self, count: int, rng: random.Random) -> list[Script]:
+        return [until([*each], self._ends, TEXT_TOKENS_MAX) for each in _varied(self._beginnings, count, rng)]
+
+
+class Chats:
+    def __init__(self, chat_format: ChatFormat) -> None:
+        self.sampling = chat_format.sampling
+        self._tokenizer = chat_format.tokenizer
+        self._plain = chat_format.markup(think=False if chat_format.can_switch_thinking else None)
+        self._thinking = chat_format.markup(think=True) if chat_format.can_switch_thinking else None
+
+    def sample(self, count: int, rng: random.Random) -> list[Script]:
+        """A chat with thinking has one turn, because templates remove the reasoning of earlier ones."""
+        thinking = round(THINKING_SHARE * count) if self._thinking else 0
+        return [
+            self._chat(self._thinking, opening, 1)
+            if self._thinking and number < thinking
+            else self._chat(self._plain, opening, rng.randint(1, TURNS_MAX))
+            for number, opening in enumerate(_varied(list(QUESTION_OPENINGS), count, rng))
+        ]
+
+    def _chat(self, markup: Markup, opening: str, turns: int) -> Script:
+        """A model that has learned only answers may never end a question, so a question mark ends it too."""
+        given = self._tokens(markup.before_question + opening)
+        for _ in range(turns):
+            end = yield from until(given, markup.ends | self._question_marks, QUESTION_TOKENS_MAX)
+            closing = [] if end is None or end in markup.ends else [end]
+            given = closing + self._tokens(markup.before_answer)
+            if (yield from until(given, markup.ends, ANSWER_TOKENS_MAX)) is None:
+                return
+            given = self._tokens(markup.after_answer)
+
+    @cached_property
+    def _question_marks(self) -> frozenset[int]:
+        vocabulary = self._tokenizer.get_vocab()
+        return frozenset(number for token, number in vocabulary.items() if "?" in token)
+
+    def _tokens(self, text: str) -> list[int]:
+        return list(self._tokenizer.encode(text, add_special_tokens=False).ids)
+
+
+def _varied(choices: list[T], count: int, rng: random.Random) -> list[T]:
+    """Repeat none before all have been chosen."""
+    shuffled = rng.sample(choices, len(choices))
+    return [shuffled[number % len(shuffled)] for number in range(count)]

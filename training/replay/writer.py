@@ -1,0 +1,74 @@
+"""Lets the untrained model write for the pool, between steps, when the memory of their activations is free."""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Callable, Iterator
+from contextlib import closing
+from functools import cached_property
+
+import structlog
+
+from gossamer.common.errors import GossamerError
+from gossamer.common.out_of_memory import is_out_of_memory
+from gossamer.training.chat.decoding import without_adapters
+from gossamer.training.chat.lockstep import Lockstep
+from gossamer.training.chat.prompts import ChatFormat
+from gossamer.training.models.tuning.tuned_model import TunedModel
+from gossamer.training.replay.pool import DRAWS, Pool
+from gossamer.training.replay.scripts import Chats, Scripts, Texts
+
+TEXTS_ON_CPU, TEXTS_ON_GPU = 16, 32
+LENGTH_MAX = 1024
+"""With the number of texts, this bounds the key-value cache."""
+
+log = structlog.get_logger()
+
+
+class Writer:
+    def __init__(self, tuned: TunedModel, pool: Pool, seed: bytes, clock: Callable[[], float]) -> None:
+        self._tuned = tuned
+        self._model = without_adapters(tuned.model)
+        self._pool = pool
+        self._seed = seed
+        self._clock = clock
+        is_on_cpu = tuned.model.get_input_embeddings().weight.is_cpu
+        self._texts = TEXTS_ON_CPU if is_on_cpu else TEXTS_ON_GPU
+
+    def passes(self, seconds_max: float) -> Iterator[None]:
+        """Add a batch of texts, one pass per item. If that fails for good, the run goes on with those that it has."""
+        while self._texts:
+            try:
+                yield from self._write(seconds_max)
+                return
+            except (RuntimeError, MemoryError) as error:
+                if not is_out_of_memory(error):
+                    raise
+                self._texts //= 2
+                log.warning("out of memory: writing fewer texts at once for the replay", texts=self._texts)
+            except (GossamerError, OSError) as error:
+                self._texts = 0
+                log.warning("cannot write more texts for the replay", reason=str(error))
+
+    @cached_property
+    def _scripts(self) -> Scripts:
+        with closing(ChatFormat(self._tuned.described, may_continue=True)) as chat_format:
+            return Chats(chat_format) if self._tuned.base_chats else Texts(chat_format)
+
+    def _write(self, seconds_max: float) -> Iterator[None]:
+        """Texts that are cut off are kept. Their targets are still the model's, and do not teach it to run on."""
+        rng = random.Random(b"%b%d" % (self._seed, self._pool.batches))
+        scripts = self._scripts.sample(self._texts, rng)
+        texts = Lockstep(self._model, scripts, self._scripts.sampling, seed=rng.getrandbits(63), draws=DRAWS)
+        length = min(self._tuned.spec.context, LENGTH_MAX)
+        if texts.shared >= length:
+            raise GossamerError("the chat template alone fills the run's context")
+        seconds, began_s = 0.0, self._clock()
+        for _ in texts.passes(length):
+            if seconds + 2 * (pass_s := self._clock() - began_s) > seconds_max:
+                break
+            seconds += pass_s
+            yield
+            began_s = self._clock()
+        self._pool.add(texts.writings, texts.shared, seconds + self._clock() - began_s)
+        log.info("wrote texts for the replay", tokens=self._pool.tokens, seconds=round(self._pool.seconds))
