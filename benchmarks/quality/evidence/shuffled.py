@@ -20,6 +20,8 @@ from benchmarks.quality.evidence.generated_pairs import swapped_endings
 from benchmarks.quality.language.job import Job
 from benchmarks.quality.language.texts import corpus
 
+RUNS = ("ordered", "shuffled")
+
 
 def shuffled(documents: Sequence[str], seed: int) -> list[str]:
     rng = random.Random(seed)
@@ -31,8 +33,8 @@ def write_records(file: Path, records: Iterable[dict[str, str]]) -> Path:
     return file
 
 
-def gossamer(*arguments: object) -> None:
-    subprocess.run([sys.executable, "-m", "gossamer", *map(str, arguments)], check=True)
+def gossamer(*arguments: object, check: bool = True) -> None:
+    subprocess.run([sys.executable, "-m", "gossamer", *map(str, arguments)], check=check)
 
 
 def main() -> None:
@@ -41,6 +43,7 @@ def main() -> None:
     parser.add_argument("--language", default="es")
     parser.add_argument("--documents", type=int, default=100, help="How many of 4 KB are trained.")
     parser.add_argument("--seed", type=int, default=0)
+    parser.add_argument("--runs", nargs="+", choices=RUNS, default=RUNS)
     options = parser.parse_args()
     text, model = corpus(options.language), Job(options.model, options.language, 0).folder
     trained, others = text.train[: options.documents], text.train[options.documents :]
@@ -49,12 +52,13 @@ def main() -> None:
         table = ({"right": right, "wrong": wrong} for right, wrong in swapped_endings(others))
         pairs = write_records(folder / "pairs.jsonl", table)
         prose = write_records(folder / "prose.jsonl", ({"text": each} for each in text.held_out))
-        for name, documents in {"ordered": trained, "shuffled": shuffled(trained, options.seed)}.items():
+        for name in options.runs:
+            documents = shuffled(trained, options.seed) if name == "shuffled" else trained
             data = write_records(folder / f"{name}.jsonl", ({"text": each} for each in documents))
             home = folder / name / "node-1"
             job = ("--model", model, "--data", data, "--pairs", pairs, "--seed", options.seed)
             gossamer("testnet", "up", "-n", 1, "--dir", home.parent, "--device", "cpu", *job)
-            gossamer("status", "--home", home)
+            gossamer("status", "--home", home, check=False)  # It fails because the node has stopped.
             gossamer("eval", "--home", home, "--data", prose, "--pairs", pairs)
 
 

@@ -11,18 +11,35 @@ from pathlib import Path
 import pytest
 import torch
 import transformers
+import trio
 
 from gossamer.cli.exit_codes import ExitCode
+from gossamer.node.base.base import spec_based_on
+from gossamer.node.daemon.control.socket import ask
+from gossamer.node.home.config import NodeConfig
+from gossamer.node.home.creation import prepare_home
+from gossamer.node.home.disk import LocalDisk
 from gossamer.node.model.four_bit_base import FourBitBase
+from gossamer.node.runs import trained_data
+from gossamer.node.runs.lineage import training_through, with_earlier
+from gossamer.node.runs.past_runs import past_run
 from gossamer.p2p.identity.keys import Identity
 from gossamer.training.inner.document_losses import BaseLosses, HeldOutScorer
+from gossamer.training.models.pretrained import Pretrained
 from gossamer.training.models.streaming.loading import FrozenBase
+from gossamer.training.models.templates.chat_templates import ChatTemplate
+from gossamer.training.models.tuning.learned_template import chats_after
+from gossamer.training.models.tuning.tuned_model import TunedModel
+from gossamer.training.spec.run_spec import parse_run_spec
 from tests.cli.commands.model.reference_answers import transformers_answer
+from tests.cli.commands.model.waiting import wait_finished
 from tests.cli.commands.stored_runs import store_text_run
 from tests.devices.runs import relative_error
+from tests.node.daemon.in_process import daemon_main
 from tests.training.models.altered_models import forget_end
 from tests.training.publish import gguf_models
-from tests.training.tiny_models import CHATML, edit_json, save_model
+from tests.training.streamed_runs import run_on
+from tests.training.tiny_models import CHATML, TUNED, edit_json, save_model
 
 ROWS = '[model.lora]\nrank = 2\ntrain_tokens = ["e"]\n'
 FAST = '[optimizer]\nkind = "adamw"\nlearning_rate = 0.01\nwarmup_steps = 0\n'
@@ -53,12 +70,18 @@ def chat(run):
     return reply
 
 
-def test_a_base_model_with_an_unlearned_template_continues_text(home, tmp_path, export, chat):
+@pytest.fixture
+def base(tmp_path):
+    """A model whose end of turn is untrained, and is not its end of text."""
     model = save_model(base := tmp_path / "base", "llama", chat=CHATML)
     with torch.no_grad():
         forget_end(model)
     model.save_pretrained(base)
     edit_json(base / "tokenizer_config.json", eos_token="~")
+    return base
+
+
+def test_a_base_model_with_an_unlearned_template_continues_text(home, base, export, chat):
     trainer = store_text_run(home, base, ROWS.replace('"e"', '"<|im_end|>"') + FAST, steps=20)
     assert "llama-completion" in export("tuned.gguf").out
     assert "im_start" not in Path("tuned.Modelfile").read_text()
@@ -69,6 +92,27 @@ def test_a_base_model_with_an_unlearned_template_continues_text(home, tmp_path, 
     plain = len(trainer.task.pretrained.open_tokenizer().encode("file 7").ids)
     for source in (["--which", "live"], *(["--model", name] for name in ("base", "whole", "adapters"))):
         assert chat(*source)["prompt_tokens"] == plain
+
+    on_chats = parse_run_spec(TUNED.replace('"text"', '"jsonl"') + "[model.lora]")
+    spec = trio.run(spec_based_on, on_chats, Path("whole"))
+    assert "<|im_end|>" in spec.lora.train_tokens
+    meta, marked = torch.device("meta"), Pretrained.read(Path("whole"))
+    template = ChatTemplate.of(marked.extra_files, end=None)
+    tuned = TunedModel(spec, marked, template, device=meta, folder=Path("whole"), has_conversations=True)
+    assert ChatTemplate.of(tuned.described.extra_files, end=None).may_be_learned
+
+
+@pytest.mark.parametrize("has_conversations", [False, True])
+def test_a_continued_run_chats_if_an_earlier_one_had_conversations(home, base, has_conversations):
+    store_text_run(home, base)
+    past = past_run(home, home.last_run())
+    trio.run(
+        trained_data.FILE.write,
+        LocalDisk(home.run_folder(past.id)),
+        trained_data.TrainedData("ab", has_conversations),
+    )
+    spec = with_earlier(past.spec, trio.run(training_through, home, past))
+    assert chats_after(spec, Pretrained.read(base), base, has_conversations=False) == has_conversations
 
 
 def test_trained_rows_are_merged_unless_adapters_are_asked_for(gossamer, home, tmp_path, export):
@@ -108,6 +152,28 @@ def test_4_bit_adapters_are_merged_into_the_base_that_suits_them(home, tmp_path,
     assert 3 * relative_error(logits_of("unmeasured"), trained) < relative_error(
         logits_of("original"), trained
     )
+
+
+@pytest.mark.system
+@pytest.mark.usefixtures("preloaded")
+async def test_a_running_node_compares_the_bases(home, tmp_path, run):
+    save_model(tmp_path / "base", "llama")
+    training = run_on(tmp_path / "base")
+    prepare_home(home)
+    config = NodeConfig(
+        listen=("/ip4/127.0.0.1/tcp/0",),
+        threads=1,
+        data_path=training.data,
+        base_path=training.base,
+        base_precision="4bit",
+        dashboard_port=0,
+    )
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(daemon_main(home, config, training.spec))
+        await wait_finished(home)
+        done = await trio.to_thread.run_sync(run, "export", "--merged", "--out", "tuned", "--json")
+        await ask(home.control_socket, "stop")
+    assert "held-out tokens is" in json.loads(done.out)["base"]
 
 
 @pytest.mark.parametrize(("original", "is_used"), [(2.1, True), (1.9, False), (float("nan"), True)])
