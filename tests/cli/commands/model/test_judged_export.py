@@ -158,7 +158,7 @@ def test_4_bit_adapters_are_merged_into_the_base_that_suits_them(home, tmp_path,
 @pytest.mark.usefixtures("preloaded")
 async def test_a_running_node_compares_the_bases(home, tmp_path, run):
     save_model(tmp_path / "base", "llama")
-    training = run_on(tmp_path / "base")
+    training = await trio.to_thread.run_sync(run_on, tmp_path / "base")
     prepare_home(home)
     config = NodeConfig(
         listen=("/ip4/127.0.0.1/tcp/0",),
