@@ -34,6 +34,7 @@ from gossamer.cli.commands import (
     node,
     pause,
     runs,
+    sample,
     sample_data,
     swarms,
     top,
@@ -67,7 +68,7 @@ _PANELS: dict[str, dict[str, Any]] = {
         "chat": chat.chat,
         "export": export.export,
         "eval": evaluate.evaluate,
-        "sample": control.sample,
+        "sample": sample.sample,
     },
     "Try a swarm on this machine": {"testnet": testnet_app, "sim": sim_app},
     "Watch and control a node": {

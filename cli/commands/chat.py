@@ -3,11 +3,9 @@
 from __future__ import annotations
 
 import contextlib
-import os
 import sys
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
-from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, TypeAlias
 
 import msgspec
@@ -15,21 +13,18 @@ import typer
 from msgspec.structs import replace
 
 from gossamer.cli.commands.log import WORK_TIMEOUT_S
-from gossamer.cli.common import CommandContext, path_option
+from gossamer.cli.common import CommandContext
 from gossamer.cli.inputs.chat_input import checked_text, read_piped, read_typed, read_unedited
-from gossamer.cli.inputs.run_ids import StoredRun, find_run
+from gossamer.cli.inputs.model_source import ModelOptions, reading_stored
+from gossamer.cli.inputs.run_ids import find_run
 from gossamer.cli.inputs.weights import (
-    MODEL_HELP,
     WEIGHTS_NAMES,
-    ModelChoice,
     model_kind,
 )
 from gossamer.cli.views.model_text import model_text
 from gossamer.common.errors import GossamerError
 from gossamer.common.formatting import pluralize
-from gossamer.common.system import shell, terminal
-from gossamer.node.home.config import NodeConfig
-from gossamer.node.home.config_file import load_config
+from gossamer.common.system import terminal
 from gossamer.node.model.chat_request import (
     CONTEXT_MAX,
     CONTEXT_MIN,
@@ -52,42 +47,6 @@ HELP = '''\
 /bye            leave, like Ctrl-D
 """             begin or end a message of several lines
 Ctrl-C          stop an answer'''
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class ModelOptions:
-    model: Annotated[
-        str | None,
-        typer.Option(
-            "--model",
-            metavar="FOLDER",
-            help="Chat with an exported folder, or a model on the Hugging Face hub, instead of this home's run.",
-        ),
-    ] = None
-    run: StoredRun = None
-    base: Annotated[
-        Path | None,
-        path_option(
-            "--base",
-            "DIRECTORY",
-            help="Base model for the adapters in --model. Defaults to the one that they name.",
-        ),
-    ] = None
-    which: Annotated[
-        ModelChoice | None,
-        typer.Option(
-            "--which",
-            help=f"{MODEL_HELP} Defaults to the last merge, unless the best is clearly better.",
-        ),
-    ] = None
-    device: Annotated[
-        str | None,
-        typer.Option(
-            "--device",
-            metavar="DEVICE",
-            help="Device to load the model on: auto, cpu, cuda, cuda:N or mps. A running node uses its own.",
-        ),
-    ] = None
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -142,7 +101,7 @@ def chat(
 
     Uses this home's node, or its last result if the node is stopped. Ctrl-C stops an answer and Ctrl-D leaves.
     """
-    _check_arguments(message, source)
+    source.check(message)
     question = _single_question(message)
     request = Chat(
         which=source.which and model_kind(source.which),
@@ -160,26 +119,6 @@ def chat(
             session.interact()
         else:
             session.answer(question)
-
-
-def _check_arguments(message: str, source: ModelOptions) -> None:
-    if source.model is None:
-        if source.base is not None:
-            raise typer.BadParameter("--base needs --model, a folder with adapters")
-        # os.path.isfile is False for text that is not a valid path, where Path.is_file raises.
-        names = ("config.json", "adapter_config.json")
-        if message and any(os.path.isfile(os.path.join(message, name)) for name in names):
-            raise typer.BadParameter(
-                f"{message} is a model's folder; pass it as --model {shell.quote(message)}"
-            )
-    elif not source.model.strip():
-        raise typer.BadParameter("--model is empty; is a shell variable unset?")
-    elif source.run is not None:
-        raise typer.BadParameter("--run selects one of this home's runs, and cannot be used with --model")
-    elif source.which is not None:
-        raise typer.BadParameter(
-            "--which selects weights of this home's run, and cannot be used with --model"
-        )
 
 
 def _single_question(message: str) -> str | None:
@@ -203,11 +142,7 @@ def _open_model(common: CommandContext, source: ModelOptions, request: Chat) -> 
     if source.model is not None:
         model = _load_folder(common, source.model, source)
     elif source.run is not None and (earlier := find_run(home, source.run)).id != home.remembered_run():
-        missing = GossamerError(
-            f"the run {earlier.spec.name} has no weights to chat with in this home",
-            fix=f"start its node: gossamer run --run {earlier.id.hex()[:16]}",
-        )
-        model, owner = _load_stored(common, source, earlier.id, missing), f"{earlier.spec.name}'s"
+        model, owner = _load_stored(common, source, earlier.id, None), f"{earlier.spec.name}'s"
     else:
         try:
             ready = _check_node(common, request)
@@ -257,41 +192,19 @@ def _load_folder(common: CommandContext, name: str, source: ModelOptions) -> Loa
     with common.activity("loading the model"):
         from gossamer.node.model.chat_models import load_named
 
-        return load_named(name, source.base, _settings(common, source))
+        return load_named(name, source.base, source.settings(common.home))
 
 
 def _load_stored(
-    common: CommandContext, source: ModelOptions, run_id: bytes | None, missing: GossamerError
+    common: CommandContext, source: ModelOptions, run_id: bytes | None, missing: GossamerError | None
 ) -> LoadedModel:
-    """Load a run that no node is in. Raises ``missing`` if its weights cannot be read from disk."""
     import trio
 
-    from gossamer.node.runs.past_runs import has_model, past_run
-    from gossamer.training.spec.run_spec import needs_program
-
-    home = common.home
-    run = past_run(home, run_id)
-    if run is not None and run.spec.is_custom:
-        raise needs_program(run.spec, "has a model that Gossamer cannot chat with")
-    if run is None or not has_model(home, run) or run.spec.probes_weights:
-        missing.fixes.append("or chat with an export: gossamer chat --model FOLDER")
-        raise missing
-    with common.activity("loading the model"):
+    with reading_stored(common.home, run_id, missing, "chat") as run, common.activity("loading the model"):
         from gossamer.node.model.chat_models import load_last_result
 
-        # A running node touches only its own run's folder.
-        with home.lock() if home.lock_holder() is None else contextlib.nullcontext(), home.translate_errors():
-            return trio.run(
-                load_last_result,
-                home,
-                run,
-                source.which and model_kind(source.which),
-                _settings(common, source),
-            )
-
-
-def _settings(common: CommandContext, source: ModelOptions) -> NodeConfig:
-    return load_config(common.home.config_file, os.environ, {"device": source.device}).config
+        which = source.which and model_kind(source.which)
+        return trio.run(load_last_result, common.home, run, which, source.settings(common.home))
 
 
 class _Session:

@@ -7,16 +7,13 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 from rich.live import Live
-from rich.markup import escape
 
 from gossamer.cli.commands.log import WORK_TIMEOUT_S
 from gossamer.cli.commands.runs import describe_stored_run
 from gossamer.cli.common import CommandContext, command
 from gossamer.cli.custom_runs import custom_spec, refuse_custom_run
 from gossamer.cli.inputs.durations import parse_duration_s
-from gossamer.cli.inputs.run_ids import RunningRun, check_is_current
-from gossamer.cli.inputs.weights import WEIGHTS_HELP, WeightsChoice, weights_kind
-from gossamer.cli.views.model_text import model_text
+from gossamer.cli.inputs.run_ids import check_is_current
 from gossamer.cli.views.status import status_text
 from gossamer.common.errors import GossamerError
 from gossamer.common.formatting import duration, pluralize
@@ -41,11 +38,6 @@ merge_app = typer.Typer(
     help="Start, preview or roll back a merge, which averages the progress of all members.",
     no_args_is_help=True,
 )
-
-Which = Annotated[
-    WeightsChoice,
-    typer.Option("--which", help=WEIGHTS_HELP),
-]
 
 
 def status(
@@ -205,43 +197,6 @@ def merge_preview(
         f"local    {preview.local:.4f}, the mean of {len(preview.losses)} models\n"
         f"gain     {preview.local - preview.merged:+.4f}: {verdict}",
     )
-
-
-def sample(
-    common: CommandContext,
-    prompt: Annotated[
-        str, typer.Argument(metavar="PROMPT", help="Text for the model to continue, or a question to answer.")
-    ] = "",
-    count: Annotated[
-        int, typer.Option("--count", min=1, max=65536, help="Maximum number of bytes to generate.")
-    ] = 400,
-    temperature: Annotated[
-        float,
-        typer.Option(
-            "--temperature", min=0, max=10, help="Sampling temperature. Higher values give more varied text."
-        ),
-    ] = 0.8,
-    which: Which = "live",
-    raw: Annotated[
-        bool,
-        typer.Option("--raw", help="Continue PROMPT as it is, without the chat template or stop tokens."),
-    ] = False,
-    run: RunningRun = None,
-) -> None:
-    """Generate text with the model.
-
-    In a run on conversations, the model answers PROMPT and stops at the end of its turn. Otherwise it continues PROMPT.
-    """
-    from gossamer.node.daemon.control.socket import Sample
-
-    check_is_current(common.home, run)
-    refuse_custom_run(common.home, "has a model that the node cannot run")
-    request = Sample(prompt=prompt, count=count, temperature=temperature, which=weights_kind(which), raw=raw)
-    with common.activity("generating text"):
-        answer: dict[str, Any] = common.request("sample", request, timeout_s=WORK_TIMEOUT_S)
-    if answer.get("question") and not prompt:
-        common.hint(f"> {answer['question']}")
-    common.print(answer, escape(model_text(answer["text"])))
 
 
 def stop(

@@ -187,6 +187,8 @@ def _summary(answer: dict[str, Any], request: Export) -> Iterator[str]:
             yield "         load the frozen parameters first: the file has only the trained ones"
     if answer.get("kind") != "gguf":
         return
+    if card := answer.get("card"):
+        yield f"card     {display_path(Path(card))}; on the Hub, name it README.md"
     model = Path(answer["path"])
     program = (
         ["llama-cli"] if answer["chats"] else ["llama-completion", "-p", "Once upon a time", "-n", "100"]

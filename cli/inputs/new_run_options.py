@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import os
 import re
+from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Annotated, Any, Literal
@@ -17,6 +18,13 @@ from gossamer.cli.inputs.durations import time_argument
 from gossamer.cli.inputs.length_options import LengthOptions
 from gossamer.common.units import parse_bytes
 from gossamer.node.planning.request import Mix, RunRequest
+from gossamer.training.spec.card import (
+    LANGUAGE_PATTERN,
+    LANGUAGES_MAX,
+    LICENSE_CHARS_MAX,
+    SOURCE_CHARS_MAX,
+    CardSpec,
+)
 from gossamer.training.spec.models import RANK_MAX, SIZE_MAX, SIZE_MIN
 from gossamer.training.spec.privacy import EPSILON_MAX, EPSILON_MIN
 from gossamer.training.spec.sections import (
@@ -62,6 +70,26 @@ def _checked_questions(questions: list[str] | None) -> list[str] | None:
             f"give up to {QUESTIONS_MAX} questions of 1 to {QUESTION_CHARS_MAX} characters"
         )
     return questions
+
+
+def _checked_languages(codes: list[str] | None) -> list[str] | None:
+    for code in codes or ():
+        if not re.fullmatch(LANGUAGE_PATTERN, code):
+            raise typer.BadParameter(
+                f"{code!r} is not an ISO 639 code of two or three letters, such as cy or cym"
+            )
+    if len(codes or ()) > LANGUAGES_MAX:
+        raise typer.BadParameter(f"a run names at most {LANGUAGES_MAX} languages")
+    return codes
+
+
+def _checked_line(characters_max: int) -> Callable[[str], str]:
+    def checked(text: str) -> str:
+        if len(text) > characters_max or not text.isprintable():
+            raise typer.BadParameter(f"write one line of at most {characters_max} characters")
+        return text
+
+    return checked
 
 
 def _checked_traffic(text: str) -> int:
@@ -135,6 +163,24 @@ _QUESTION = _option(
     " Can be repeated. Needs --model.",
     metavar="TEXT",
     callback=_checked_questions,
+)
+_LANGUAGE = _option(
+    "--language",
+    "ISO 639 code of the data's language, such as cy, for the model card. Can be repeated.",
+    metavar="CODE",
+    callback=_checked_languages,
+)
+_DATA_SOURCE = _option(
+    "--data-source",
+    "Where the data comes from, for the model card.",
+    metavar="TEXT",
+    parser=_checked_line(SOURCE_CHARS_MAX),
+)
+_DATA_LICENSE = _option(
+    "--data-license",
+    "License of the data, such as CC-BY-4.0, for the model card.",
+    metavar="TEXT",
+    parser=_checked_line(LICENSE_CHARS_MAX),
 )
 _NAME = _option(
     "--name",
@@ -217,6 +263,9 @@ class NewRunOptions:
     mix: Annotated[str | None, _MIX] = None
     pairs: Annotated[Path | None, _PAIRS] = None
     question: Annotated[list[str] | None, _QUESTION] = None
+    language: Annotated[list[str] | None, _LANGUAGE] = None
+    data_source: Annotated[str | None, _DATA_SOURCE] = None
+    data_license: Annotated[str | None, _DATA_LICENSE] = None
     steward: Annotated[list[str] | None, _STEWARD] = None
     lora: Annotated[bool, _LORA] = False
     rank: Annotated[int | None, _RANK] = None
@@ -251,6 +300,11 @@ class NewRunOptions:
             mix=mix,
             pairs=self.pairs,
             questions=tuple(self.question or ()),
+            card=CardSpec(
+                languages=tuple(self.language or ()),
+                data_source=self.data_source or "",
+                data_license=self.data_license or "",
+            ),
             length=self.length,
             usage=self.usage,
             lora=lora,
@@ -290,6 +344,9 @@ class NewRunOptions:
             ("--mix", self.mix),
             ("--pairs", self.pairs),
             *(("--question", each) for each in self.question or ()),
+            *(("--language", each) for each in self.language or ()),
+            ("--data-source", self.data_source),
+            ("--data-license", self.data_license),
             ("--share-data", self.share_data),
             ("--name", self.name),
             *(("--steward", each) for each in self.steward or ()),

@@ -30,9 +30,10 @@ from gossamer.common.background import open_service_nursery
 from gossamer.common.errors import GossamerError
 from gossamer.common.processes import final_error
 from gossamer.common.system.signals import HANGUP_SIGNALS, STOP_SIGNALS, terminate_when_window_closes
-from gossamer.node.daemon.control.socket import Evaluate, Sample, serve_control
+from gossamer.node.daemon.control.socket import Evaluate, serve_control
 from gossamer.node.daemon.dashboard.samples import prompt_of, shown_text
 from gossamer.node.daemon.process.signals import StopSignals
+from gossamer.node.model.chat_request import Sample
 from gossamer.node.model.export_request import Export
 from gossamer.node.params import Params
 from gossamer.training.spec.models import HuggingFaceSpec

@@ -88,6 +88,7 @@ def plan_lines(plan: RunPlan, request: RunRequest) -> list[str]:
         if daily := plan.traffic.daily:
             lines.append(f"per day  {daily}")
         lines += [f"{label:<8} {text}" for label, text in _budget_rows(plan.traffic)]
+    lines += [f"{label:<8} {text}" for label, text in _history_rows(plan)]
     if plan.spec.shared_data:
         lines += _sharing_lines(plan.spec)
     return lines + [f"{label:<8} {text}" for label, text in _privacy_rows(plan) + _warning_rows(plan)]
@@ -113,6 +114,7 @@ def summary_rows(plan: RunPlan, request: RunRequest) -> list[tuple[str, str]]:
         *_corpus_rows(plan),
         *_mix_rows(length),
         *_size_rows(plan, request),
+        *_history_rows(plan),
     ]
     if plan.traffic:
         rows += [plan.traffic.row(), *_budget_rows(plan.traffic)]
@@ -128,6 +130,21 @@ def summary_rows(plan: RunPlan, request: RunRequest) -> list[tuple[str, str]]:
     if request.public and not request.name:
         rows.append(("name", f"{plan.spec.name}, which others see; set it with --name"))
     return rows + _privacy_rows(plan) + _warning_rows(plan)
+
+
+def _history_rows(plan: RunPlan) -> list[tuple[str, str]]:
+    spec, rows = plan.spec, []
+    if (earlier := spec.earlier) and earlier.exported:
+        credits = (
+            f"{pluralize(len(earlier.runs), 'earlier run')} and {pluralize(len(earlier.members), 'member')}"
+        )
+        measured = "; the result also covers the text taught earlier, and general text" * bool(
+            spec.measured_run
+        )
+        rows.append(("history", f"the model card credits {credits}{measured}"))
+    if plan.teaching and not (spec.card and spec.card.languages):
+        rows.append(("card", "names no language; see --language, --data-source and --data-license"))
+    return rows
 
 
 def _corpus_rows(plan: RunPlan) -> list[tuple[str, str]]:

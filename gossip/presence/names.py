@@ -37,7 +37,11 @@ def trusted_name(name: str) -> str:
 
 def member_label(peer: str, name: str) -> str:
     """Return the label shown for a member. Names are not unique, so it always includes the end of the peer id."""
-    return f"{name} ({peer[-8:]})" if name else peer[-8:]
+    return f"{name} ({shown_id(peer)})" if name else shown_id(peer)
+
+
+def shown_id(peer: str) -> str:
+    return peer[-8:]
 
 
 def _is_allowed(char: str) -> bool:

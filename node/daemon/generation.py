@@ -13,11 +13,11 @@ import trio
 from torch import Tensor
 
 from gossamer.common.errors import GossamerError
-from gossamer.node.daemon.control.socket import Sample, SendPart, Streamed
+from gossamer.node.daemon.control.socket import SendPart, Streamed
 from gossamer.node.daemon.model_access import ModelAccess
 from gossamer.node.mode import Mode, chosen_best_of
 from gossamer.node.model.answering import check_model_kind
-from gossamer.node.model.chat_request import Chat, ChatPart, ChatReply, Message
+from gossamer.node.model.chat_request import Chat, ChatPart, ChatReply, Sample
 from gossamer.node.model.choosing import choose_weights
 from gossamer.node.model.requests import (
     AdvanceAnswer,
@@ -33,7 +33,6 @@ from gossamer.node.node import Node
 ANSWERS_AT_ONCE = 2
 """Each answer holds a copy of the trained weights and a key-value cache. Further requests wait their turn."""
 END_ANSWER_S = 2.0
-DEFAULT_QUESTION = "What can you help me with?"
 
 
 class TextGenerator:
@@ -68,8 +67,7 @@ class TextGenerator:
         return await mode.initial_weights() if which == "base" else (await mode.weights(which)).tensors
 
     async def sample(self, request: Sample) -> dict[str, Any]:
-        is_question = self._model.facts.is_chat_run and not request.raw
-        question = (request.prompt or DEFAULT_QUESTION) if is_question else None
+        question = request.question(chats=self._model.facts.is_chat_run)
         async with self._answers:
             weights = await self._weights(request.which)
             if question is None:
@@ -81,12 +79,7 @@ class TextGenerator:
 
     async def _answer_question(self, question: str, weights: dict[str, Tensor], request: Sample) -> Generated:
         """Return at most ``request.count`` bytes of the answer."""
-        chat = Chat(
-            messages=(Message(role="user", content=question),),
-            temperature=request.temperature,
-            max_tokens=request.count,
-            seed=self._node.spec.seed,
-        )
+        chat = request.as_chat(question, self._node.spec.seed)
         text, cpu_s, reply = b"", 0.0, None
         async with self._answer(chat, request.which, weights) as (advance, _):
             while reply is None and len(text) < request.count:

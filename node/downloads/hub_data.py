@@ -15,6 +15,7 @@ import shutil
 import sys
 import tempfile
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from difflib import SequenceMatcher
 from functools import partial
 from itertools import islice
 from pathlib import Path
@@ -38,6 +39,7 @@ TIMEOUT_S = 10.0
 PATHS_PER_REQUEST = 200
 VALIDATION_ROWS_MAX = 10_000
 """The rows of the validation split that are downloaded with a slice."""
+CONFIGS_SHOWN = 10
 PARQUET_BRANCH = "refs/convert/parquet"
 READER_OPTIONS = ("column_names", "names", "field", "columns", "filters", "skiprows", "usecols")
 """Options in a data set's card that change which records its files hold."""
@@ -46,6 +48,8 @@ _PREFIX = re.compile(r"hf:(/datasets)?/?|https:/huggingface\.co/datasets/")
 """Marks a name as a data set, whatever files exist. ``Path`` has already collapsed double slashes."""
 _NAME = re.compile(r"(\w[\w.-]*/\w[\w.-]*)(?:@([\w./-]+))?(?::([^:/]*)(?::([\w.]+)(\[[^/]*)?)?)?", re.ASCII)
 _CONVERTED = re.compile(r"([^/]+)/(partial-|)([^/]+)/[^/]+\.parquet")
+_LISTED_CONFIGS = re.compile(r"(?:not found\. Available|available configs): \[('[^']+'.*)\]")
+"""In the errors of the datasets library."""
 _FILE_SUFFIX = re.compile(
     r"\.(jsonl?|ndjson|[ct]sv|parquet|arrow|txt|md|npz|gz|zst|zip|xlsx?)$", re.IGNORECASE
 )
@@ -217,10 +221,54 @@ def _look_up(name: HubName) -> tuple[str, Callable[..., Any]]:
     log.info("looking for the data set on the Hugging Face hub", activity=True, name=name.repository)
     # Unlike the datasets library, this fails at once and with a precise error.
     info = huggingface_hub.HfApi().dataset_info(name.repository, revision=name.revision, timeout=TIMEOUT_S)
-    builder_of = partial(_library().load_dataset_builder, name.repository, revision=str(info.sha))
+    builder_of = partial(_builder, name, str(info.sha))
     if files := _converted_files(name, [file.rfilename for file in info.siblings or ()]):
         return str(info.sha), partial(builder_of, data_files=files)
     return str(info.sha), partial(builder_of, name.config)
+
+
+def _builder(name: HubName, commit: str, config: str | None = None, **options: Any) -> Any:
+    try:
+        return _library().load_dataset_builder(name.repository, config, revision=commit, **options)
+    except RuntimeError as error:
+        if "scripts are no longer supported" not in str(error):
+            raise
+        raise _is_script(name) from error
+
+
+def _is_script(name: HubName) -> HubDataError:
+    import huggingface_hub
+
+    has_copy, repository = False, name.repository
+    with contextlib.suppress(Exception):  # There is no such branch, or the hub has failed.
+        copy = huggingface_hub.HfApi().dataset_info(repository, revision=PARQUET_BRANCH, timeout=TIMEOUT_S)
+        has_copy = any(file.rfilename.endswith(".parquet") for file in copy.siblings or ())
+    config = f":{name.config}" if name.config else ""
+    download = f'hf download {repository} --repo-type dataset --include "PATTERN" --local-dir FOLDER'
+    return HubDataError(
+        f"cannot download the data set {repository}",
+        why="it is a Python script, and code from the hub is never run",
+        fix=f"use the hub's Parquet copy: --data {repository}@{PARQUET_BRANCH}{config}"
+        if has_copy
+        else [f"download the files that you need: {download}", "then pass them: --data FOLDER"],
+    )
+
+
+def _unknown_config(name: HubName, configs: Sequence[str]) -> HubDataError:
+    """A data set may have thousands, so those that are most like the name come first."""
+    wanted = (name.config or "").lower()
+
+    def distance(config: str) -> tuple[bool, float]:
+        return not config.lower().startswith(wanted), -SequenceMatcher(None, wanted, config.lower()).ratio()
+
+    closest = sorted(configs, key=distance)[:CONFIGS_SHOWN]
+    some = f"of its {len(configs):,} configs, the {'closest' if wanted else 'first'}"
+    revision = f"@{name.revision}" if name.revision else ""
+    return HubDataError(
+        f"the data set {name.repository} has {f'no config {name.config}' if name.config else 'several configs'}",
+        why=f"{some if len(closest) < len(configs) else 'its configs'} are {', '.join(closest)}",
+        fix=f"name one: --data {name.repository}{revision}:{closest[0]}",
+    )
 
 
 def _converted_files(name: HubName, paths: Sequence[str]) -> dict[str, str]:
@@ -231,11 +279,7 @@ def _converted_files(name: HubName, paths: Sequence[str]) -> dict[str, str]:
     folders = sorted({match.groups() for match in matches if match})
     configs = sorted({config for config, _, _ in folders})
     if (len(configs) > 1 or name.config) and name.config not in configs:
-        raise HubDataError(
-            f"the data set {name.repository} has {f'no config {name.config}' if name.config else 'several configs'}",
-            why=f"its configs are {', '.join(configs[:20])}",
-            fix=f"name one: --data {name.repository}@{name.revision}:{configs[0]}",
-        )
+        raise _unknown_config(name, configs)
     folders = [each for each in folders if name.config in (None, each[0])]
     if any(partial_ for _, partial_, _ in folders):
         log.warning("the hub's Parquet copy has only the beginning of this data set", name=name.repository)
@@ -403,9 +447,8 @@ def explained(name: HubName, error: Exception) -> HubDataError:
     elif kind in ("RepositoryNotFoundError", "HFValidationError") or status in (401, 404):
         why = "the Hugging Face hub has no such data set, or it is private"
         return _not_found(name, why, "check the name and log in: hf auth login")
-    elif "scripts are no longer supported" in text:
-        why = "it is a Python script, and code from the hub is never run"
-        fix = f"use the hub's Parquet copy: --data {repository}@{PARQUET_BRANCH}"
+    elif isinstance(error, ValueError) and (listed := _LISTED_CONFIGS.search(str(error))):
+        return _unknown_config(name, re.findall(r"'([^']+)'", listed[1]))
     elif isinstance(error, ValueError) and "config" in text.lower():
         why, fix = text.partition(" Example of usage")[0], f"name a config: --data {repository}:CONFIG"
     elif (

@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+import heapq
 from dataclasses import replace
 
-from gossamer.gossip.presence.names import member_label, trusted_name
-from gossamer.node.history.run_history import MEMBERS_LISTED_MAX, RunHistory
+from gossamer.gossip.presence.names import member_label, shown_id, trusted_name
+from gossamer.node.history.run_history import MEMBERS_LISTED_MAX, KnownMember, RunHistory
 from gossamer.node.status import CurvePoint, HeldOutCurve, MergeReport
 from gossamer.training.publish.model_card import HeldOutPoint, MemberRow, TrainingCurve, TrainingRecord
-from gossamer.training.spec.earlier import EarlierSpec
+from gossamer.training.spec.earlier import MEMBERS_MAX, EarlierMember, EarlierSpec
 
 
 def training_record(
@@ -22,7 +23,7 @@ def training_record(
     contributions, tally = history.contributions(height), history.counter.current
     members = [] if contributions is None else contributions.members
     rows = {
-        m.peer: MemberRow(
+        shown_id(m.peer): MemberRow(
             label=label(m.peer),
             tokens=m.tokens,
             merges=m.merges,
@@ -43,6 +44,7 @@ def training_record(
         tokens=tokens,
         rollbacks=[each for each in tally.rollbacks if height is None or each[0] <= height],
         earlier=earlier,
+        credited=summed(members_in(history, height)),
         curves=[TrainingCurve(label(peer), [*c.step], [*c.loss]) for peer, c in history.curves.items()],
         held_out=[] if held_out is None else [*map(_point, held_out.points)],
         best=_point(held_out.best) if held_out and held_out.best and held_out.best_is_clear else None,
@@ -52,16 +54,44 @@ def training_record(
     )
 
 
+def members_in(history: RunHistory, height: int | None) -> list[EarlierMember]:
+    """Return what each member has trained up to the merge ``height``, by default the last."""
+    merged = history.counter.current.members
+    return [
+        EarlierMember(
+            peer=peer,
+            name=history.members.get(peer, KnownMember()).name,
+            tokens=history.tokens_of(peer, height) or 0,
+            merges=merged[peer].merges if merged else 0,
+        )
+        for peer in merged or history.members  # One-byte mode has no merges.
+    ]
+
+
+def summed(members: list[EarlierMember]) -> tuple[EarlierMember, ...]:
+    """Return one entry for each of the members that have trained the most."""
+    by_peer: dict[str, EarlierMember] = {}
+    for member in members:
+        known = by_peer.get(key := shown_id(member.peer), EarlierMember(key, "", 0, 0))
+        by_peer[key] = EarlierMember(
+            peer=member.peer,
+            name=member.name or known.name,
+            tokens=known.tokens + member.tokens,
+            merges=known.merges + member.merges,
+        )
+    return tuple(heapq.nlargest(MEMBERS_MAX, by_peer.values(), key=lambda member: member.tokens))
+
+
 def _with_earlier(rows: dict[str, MemberRow], tokens: int, earlier: EarlierSpec) -> list[MemberRow]:
     """Return the members of all runs by descending share. ``rows`` divide this run's ``tokens``."""
     total = max(1, tokens + earlier.tokens)
     merged = {peer: replace(row, share=row.share * tokens / total) for peer, row in rows.items()}
     for member in earlier.members:
         label = member_label(member.peer, trusted_name(member.name))
-        row = merged.get(member.peer, MemberRow(label=label, tokens=0, merges=0, share=0.0))
-        merged[member.peer] = replace(
+        row = merged.get(shown_id(member.peer), MemberRow(label=label, tokens=None, merges=0, share=0.0))
+        merged[shown_id(member.peer)] = replace(
             row,
-            tokens=(row.tokens or 0) + member.tokens,
+            tokens=(row.tokens or 0) + member.tokens or row.tokens,
             merges=row.merges + member.merges,
             share=row.share + member.tokens / total,
         )

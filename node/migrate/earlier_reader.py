@@ -1,7 +1,8 @@
 """Works out what version 0.6.0 held out of a run that kept no list of it, as one with shared or streamed data.
 
 That version read copies, more scaffolding, and splits with a language's suffix as training data. It removed the number
-of a line only if the line had a space, and compared texts at the ends of their sentences.
+of a line only if the line had a space, and compared texts at the ends of their sentences. It unpacked a
+file that begins with a long record.
 """
 
 from __future__ import annotations
@@ -9,6 +10,7 @@ from __future__ import annotations
 import re
 import zlib
 from collections.abc import Iterator
+from dataclasses import replace
 from functools import cached_property
 from itertools import chain
 
@@ -27,6 +29,7 @@ from gossamer.training.data.parsing.structured_files import StructuredFiles, fil
 from gossamer.training.data.read_report import ReadReport, SkipReason
 from gossamer.training.data.shards.documents import FOLDER, Shards, Source, is_large, stored_sources
 from gossamer.training.data.shards.pieces import PieceReader
+from gossamer.training.data.shards.sources import access_of
 from gossamer.training.data.splits.copies import original_name
 from gossamer.training.data.splits.held_out import HeldOutSize, PassageTable, passages_of, whole_max_of
 from gossamer.training.data.splits.named_splits import is_named_like_prose
@@ -52,6 +55,10 @@ def earlier_pin(
         files, store = stored_sources(data, location, location.cache / FOLDER, ReadReport())
         if any(file.split == "validation" for file in files):
             return None
+        files = [
+            replace(each, access=access_of(each.local.path, each.format)) if each.local else each
+            for each in files
+        ]
         (shards := _EarlierShards(files, location, store)).begin_with(bool)
         sample, scale = sample_of(shards, size)
         size = size._replace(share=min(SAMPLE_SHARE_MAX, size.share * scale))

@@ -5,6 +5,7 @@ from __future__ import annotations
 import secrets
 from dataclasses import replace
 
+from gossamer.common.system import shell
 from gossamer.node.model.chat_request import SEED_MAX, Chat, ChatReply
 from gossamer.node.model.weights import ModelKind
 from gossamer.training.chat.answer import Answer
@@ -15,10 +16,6 @@ from gossamer.training.spec.models import GptSpec, MlpSpec
 from gossamer.training.spec.run_spec import RunSpec, needs_program
 
 OUT_OF_MEMORY_REMEDY = "shorten the conversation: gossamer chat --context 1024"
-_ALTERNATIVES = [
-    "let a running node continue a text: gossamer sample TEXT",
-    "or fine-tune on conversations: gossamer train new run.toml --model NAME --lora --data FILE",
-]
 
 
 def check_model_kind(spec: RunSpec) -> None:
@@ -33,17 +30,28 @@ def check_model_kind(spec: RunSpec) -> None:
         raise ChatError(
             "this run's model cannot chat",
             why="it is a byte-level GPT, which continues text and has no chat template",
-            fix=_ALTERNATIVES,
+            fix=[
+                "let it continue a text: gossamer sample TEXT",
+                "or fine-tune a pretrained model on conversations: gossamer run --model NAME --data FILE",
+            ],
         )
 
 
-def check_template(chat_format: ChatFormat) -> None:
-    """Raise ChatError unless the model has a chat template, or learns the plain one in a run on conversations."""
+def check_template(chat_format: ChatFormat, name: str | None = None) -> None:
+    """Raise ChatError unless the model has a chat template, or learns the plain one in a run on conversations.
+
+    ``name`` is that of a model that is not a run's.
+    """
     if not (chat_format.knows_conversations or chat_format.continues_text):
+        model = f"--model {shell.quote(name)} " if name else ""
+        tune = f"run {model}" if name else "train continue chat.toml "
         raise ChatError(
             "this model has no chat template",
             why="it has learned to continue text, not to take turns in a conversation",
-            fix=_ALTERNATIVES,
+            fix=[
+                f"let it continue a text: gossamer sample {model}TEXT",
+                f"or fine-tune it on conversations: gossamer {tune}--data FILE",
+            ],
         )
 
 

@@ -48,7 +48,8 @@ class LoadedModel:
         """``base`` is a second model, which answers the requests for the base model."""
         self.format = chat_format
         self.which = which
-        self._decoders = {which: Decoder(model)}
+        self.decoder = Decoder(model)
+        self._decoders = {which: self.decoder}
         if base is not None:
             self._decoders["base"] = Decoder(base)
 
@@ -66,7 +67,13 @@ class LoadedModel:
 
 
 async def load_last_result(
-    home: Home, run: PastRun, which: ModelKind | None, config: NodeConfig, with_base: bool = False
+    home: Home,
+    run: PastRun,
+    which: ModelKind | None,
+    config: NodeConfig,
+    with_base: bool = False,
+    *,
+    must_chat: bool = True,
 ) -> LoadedModel:
     """Load the result of a stopped node. The caller must hold the home's lock. Raises GossamerError."""
     check_model_kind(run.spec)
@@ -82,7 +89,8 @@ async def load_last_result(
     chat_format = ChatFormat(
         described, is_chat_run=is_chat_run, may_continue=run.spec.may_chat, style=data.prompt_style
     )
-    check_template(chat_format)
+    if must_chat:
+        check_template(chat_format)
     target = resolve_device(config.device)
     dtype = BASE_DTYPES.get(config.base_precision) or trained_precision(home.run_folder(run.id), target.type)
     tuned = TunedModel(
@@ -106,7 +114,7 @@ async def load_last_result(
     return LoadedModel(chat_format, model, which, await load("base") if with_base else None)
 
 
-def load_named(name: str, base: Path | None, config: NodeConfig) -> LoadedModel:
+def load_named(name: str, base: Path | None, config: NodeConfig, *, must_chat: bool = True) -> LoadedModel:
     """Load a model's folder, a folder of adapters for ``base``, or a model on the hub. Raises GossamerError."""
     target = resolve_device(config.device)
     named = NamedModel.find(name, base)
@@ -116,7 +124,8 @@ def load_named(name: str, base: Path | None, config: NodeConfig) -> LoadedModel:
         named.pretrained, named.weights_folder, has_adapters=bool(named.adapters)
     )
     chat_format = ChatFormat(with_template_marked(named.pretrained, is_learned=is_learned), style=None)
-    check_template(chat_format)
+    if must_chat:
+        check_template(chat_format, name)
     dtype = BASE_DTYPES.get(config.base_precision)
     frozen = choose_frozen_base(named.pretrained, named.weights_folder, detect_capabilities(target), dtype)
     return LoadedModel(chat_format, named.load(frozen, target))

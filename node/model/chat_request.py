@@ -1,4 +1,4 @@
-"""The parameters and replies of a chat, on the command line or the control socket."""
+"""The parameters and replies of a chat or a sample, on the command line or the control socket."""
 
 from __future__ import annotations
 
@@ -12,6 +12,7 @@ from gossamer.node.params import Params
 MESSAGES_MAX = 1 << 14
 CONTEXT_MIN, CONTEXT_MAX = 8, 1 << 20
 SEED_MAX = (1 << 63) - 1
+DEFAULT_QUESTION = "What can you help me with?"
 
 
 class Message(Params, frozen=True):
@@ -35,6 +36,27 @@ class Chat(Params, frozen=True, omit_defaults=True):
     seed: Annotated[int, Meta(ge=0, le=SEED_MAX)] | None = None
     think: bool | None = None
     """The chat template's ``enable_thinking``. None means the prompt that the model was trained on."""
+
+
+class Sample(Params, frozen=True, omit_defaults=True):
+    """``sample`` -> {text, cpu_s, question}: generate up to ``count`` bytes, and report the CPU time used.
+
+    In a run on conversations, ``text`` answers ``question``, which is ``prompt`` or a default. In other runs, or
+    with ``raw``, it continues ``prompt`` and ``question`` is None.
+    """
+
+    prompt: str = ""
+    count: Annotated[int, Meta(ge=1, le=65536)] = 400
+    temperature: Annotated[float, Meta(ge=0, le=10)] = 0.8
+    which: Literal["anchor", "live", "best", "base"] = "live"
+    raw: bool = False
+
+    def question(self, *, chats: bool) -> str | None:
+        return (self.prompt or DEFAULT_QUESTION) if chats and not self.raw else None
+
+    def as_chat(self, question: str, seed: int) -> Chat:
+        messages = (Message(role="user", content=question),)
+        return Chat(messages=messages, temperature=self.temperature, max_tokens=self.count, seed=seed)
 
 
 class ChatPart(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):

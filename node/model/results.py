@@ -23,7 +23,7 @@ from gossamer.node.model.export_request import WEIGHTS_SUFFIX, Export
 from gossamer.node.model.weights import Provenance, Weights
 from gossamer.node.result.report import run_result
 from gossamer.node.result.storage import Measurements
-from gossamer.node.runs.lineage import private_runs_through
+from gossamer.node.runs.lineage import exported_history, private_runs_through
 from gossamer.node.status import RunResult
 from gossamer.training.inner.tasks import Task
 from gossamer.training.models.definition.extras import INSTALL
@@ -35,11 +35,14 @@ from gossamer.training.publish.model_folder import (
     ModelFolderError,
     check_base_not_overwritten,
     check_not_overwritten,
+    gguf_card_path,
+    write_gguf_card,
     write_model,
 )
 from gossamer.training.publish.receipt import Receipt
 from gossamer.training.publish.unfinished import disk_full
 from gossamer.training.serialization import export_parts
+from gossamer.training.spec.card import NO_CARD
 from gossamer.training.spec.models import CustomSpec
 from gossamer.training.spec.run_spec import RunSpec, run_id
 from gossamer.training.spec.tensor_table import COUNTER, unpack_table
@@ -89,44 +92,23 @@ def write_result(
     """
     out, run, merge = Path(request.path), run_id(spec).hex(), provenance.merge
     details: dict[str, Any] = {}
-    shared, result = spec.shared_data, provenance.result
     lost_base, merged = _check_base(model, request), request.merges_adapters(spec)
     four_bit = provenance.four_bit
     rounded = four_bit is not None and four_bit.is_used
+    card = _card(spec, provenance, record, plain_completions=plain_completions)
     try:
         if request.is_gguf:
-            details = _write_gguf(out, spec, model, weights.tensors, request, rounded=rounded)
+            details = _write_gguf(out, spec, model, weights.tensors, request, card, rounded=rounded)
             size, kind = out.stat().st_size, "gguf"
         elif isinstance(model, TunedModel) and out.suffix != WEIGHTS_SUFFIX:
             check_not_overwritten(out, base_files)
-            card = ModelCard(
-                run=spec.name,
-                run_id=run,
-                data=shared_text(spec) if shared else _OWN_DATA[str(spec.data.__struct_config__.tag)],
-                shared=shared,
-                tokens=provenance.tokens,
-                loss_before=result.loss_before if result else None,
-                loss_after=result.loss_after if result else None,
-                bits_before=result.bits_per_byte_before if result else None,
-                bits_after=result.bits_per_byte_after if result else None,
-                sentences=[
-                    *(_sentences(result, record) if result else ()),
-                    *([four_bit.text] if four_bit else ()),
-                ],
-                has_start=bool(spec.start),
-                merge=None if merge is None else merge.height,
-                record=record,
-                plain_completions=plain_completions,
-                private_runs=private_runs_through(spec, record.earlier),
-            )
-            if spec.privacy:
-                card = private_card(card, spec.privacy.epsilon)
             written = write_model(
                 out,
                 model,
                 weights.tensors,
                 merged=merged,
                 card=card,
+                history=exported_history(spec, record),
                 dtype=_DTYPES[request.dtype],
                 has_base=not lost_base,
                 rounded=rounded,
@@ -169,6 +151,31 @@ def write_result(
         "base": four_bit and ", because ".join(filter(None, (four_bit.text, four_bit.obstacle))),
         **details,
     }
+
+
+def _card(
+    spec: RunSpec, provenance: Provenance, record: TrainingRecord, *, plain_completions: bool
+) -> ModelCard:
+    result, merge, four_bit = provenance.result, provenance.merge, provenance.four_bit
+    card = ModelCard(
+        run=spec.name,
+        run_id=run_id(spec).hex(),
+        data=shared_text(spec) if spec.shared_data else _OWN_DATA[str(spec.data.__struct_config__.tag)],
+        shared=spec.shared_data,
+        about=spec.card or NO_CARD,
+        tokens=provenance.tokens,
+        loss_before=result.loss_before if result else None,
+        loss_after=result.loss_after if result else None,
+        bits_before=result.bits_per_byte_before if result else None,
+        bits_after=result.bits_per_byte_after if result else None,
+        sentences=[*(_sentences(result, record) if result else ()), *([four_bit.text] if four_bit else ())],
+        has_start=bool(spec.start),
+        merge=None if merge is None else merge.height,
+        record=record,
+        plain_completions=plain_completions,
+        private_runs=private_runs_through(spec, record.earlier),
+    )
+    return private_card(card, spec.privacy.epsilon) if spec.privacy else card
 
 
 def _sentences(result: RunResult, record: TrainingRecord) -> list[str]:
@@ -215,6 +222,7 @@ def _write_gguf(
     model: Task | TunedModel | None,
     tensors: Mapping[str, Tensor],
     request: Export,
+    card: ModelCard,
     *,
     rounded: bool,
 ) -> dict[str, Any]:
@@ -240,13 +248,24 @@ def _write_gguf(
         model,
         tensors,
         name=spec.name,
-        run=run_id(spec).hex(),
+        run=card.run_id,
+        languages=card.about.languages,
         dtype=_DTYPES[request.dtype],
         quantize=request.quantize,
         rounded=rounded,
     )
     modelfile = None if written.modelfile is None else str(written.modelfile)
-    return {"modelfile": modelfile, "chats": model.chats, "notes": list(written.notes)}
+    notes, card_file = list(written.notes), write_gguf_card(out, model, card)
+    if card_file is None:
+        notes.append(
+            f"{gguf_card_path(out)} has been edited, or is not from an export of this run, so it is left unchanged"
+        )
+    return {
+        "modelfile": modelfile,
+        "card": card_file and str(card_file),
+        "chats": model.chats,
+        "notes": notes,
+    }
 
 
 def _state_dict(model: CustomSpec, tensors: Mapping[str, Tensor]) -> dict[str, Tensor]:

@@ -150,7 +150,8 @@ class ModelService:
 
     def _continue_text(self, request: ContinueText, weights: Mapping[str, Tensor]) -> Generated:
         began_s, prompt = time.thread_time(), request.prompt.encode()
-        output = self._task.sample(self._on_device(weights), prompt, request.count, request.temperature)
+        on_device = self._on_device(weights or self._untrained())
+        output = self._task.sample(on_device, prompt, request.count, request.temperature)
         return Generated(output.decode(errors="replace"), time.thread_time() - began_s)
 
     def _chat_format(self) -> ChatFormat:

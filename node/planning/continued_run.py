@@ -24,6 +24,7 @@ from gossamer.node.planning.data_files import (
     locate_data,
     resolve_data_path,
 )
+from gossamer.node.planning.history import measuring_text_of, with_card
 from gossamer.node.planning.length import Doing, Length, find_local_model, plan_length
 from gossamer.node.planning.plan import RunPlan
 from gossamer.node.planning.pretraining import default_tokens, with_default_length
@@ -45,6 +46,7 @@ from gossamer.training.data.parsing.columns import Columns
 from gossamer.training.models.pretrained import Pretrained
 from gossamer.training.spec import defaults
 from gossamer.training.spec.adapter_pretraining import USUAL_TOKENS, with_tuning_steps
+from gossamer.training.spec.card import CardSpec
 from gossamer.training.spec.earlier import EarlierSpec
 from gossamer.training.spec.models import HuggingFaceSpec
 from gossamer.training.spec.pretraining import is_pretraining
@@ -113,13 +115,15 @@ def plan_continued_run(
         spec, location = defaults.for_new_run(earlier), _shared_data(home, past)
     else:
         spec, location = _with_new_data(earlier, to_share, request, config)
+    if spec.card and not has_same_data:  # The source and the license stay with the earlier run.
+        spec = with_card(spec, CardSpec(languages=spec.card.languages))
     model, context = find_local_model(past.spec, home.run_folder(past.id) / FOLDER), None
     summary = None
     if model is not None:
         has_data = location.path and location.path.exists() and not isinstance(spec.data, StdlibDataSpec)
         summary = inspect_location(location) if has_data else None
         if summary and not summary.is_plain_text and is_pretraining(past.spec):
-            spec = _as_fine_tune(spec, past.spec.name, summary, request)
+            spec = measuring_text_of(past.id.hex(), _as_fine_tune(spec, past.spec.name, summary, request))
         context = plan_context(spec, model.pretrained, summary, config, asked=request.usage.context)
         context.check()
         spec = with_context(spec, context.context)

@@ -28,6 +28,7 @@ from gossamer.node.planning.fine_tune import (
     model_facts,
     own_folder,
 )
+from gossamer.node.planning.history import with_history_of
 from gossamer.node.planning.length import Doing, Length, find_local_model, plan_length
 from gossamer.node.planning.mixture import repetition_warnings, with_mixture
 from gossamer.node.planning.model_sizes import faster_model
@@ -108,7 +109,7 @@ def _plan_job(request: RunRequest, config: NodeConfig, doing: Doing) -> RunPlan:
         plan_model = _plan_pretraining if tune.pretraining else _plan_fine_tune
         plan = plan_model(tune, request, location, data, config, doing)
         warnings = [*text_warnings(plan.spec, tune.model.pretrained, data), *repetition_warnings(plan.length)]
-        plan = replace(plan, warnings=warnings)
+        plan = replace(_with_history(plan, tune, request), warnings=warnings)
         if tune.counts and data:
             facts = teaching_facts(plan.spec, tune.model.pretrained, tune.counts, mixed)
             plan = replace(plan, teaching=replace(facts, better_models=tune.better_models(data)))
@@ -126,10 +127,15 @@ def _plan_private(request: RunRequest, config: NodeConfig, doing: Doing) -> RunP
     tune.check(data)
     if request.testnet_nodes:
         check_room(request.testnet_nodes, config, tune.spec, tune.work)
-    plan = _plan_fine_tune(tune, request, location, data, config, doing)
+    plan = _with_history(_plan_fine_tune(tune, request, location, data, config, doing), tune, request)
     warnings = text_warnings(plan.spec, tune.model.pretrained, data)
     plan = replace(plan, data=DataFacts(data.source, data.description, data.corpus), warnings=warnings)
     return with_privacy_facts(plan, request, location, data, tune.model.pretrained)
+
+
+def _with_history(plan: RunPlan, tune: FineTune, request: RunRequest) -> RunPlan:
+    spec = with_history_of(plan.spec, tune.model.pretrained, request.card)
+    return replace(plan, length=replace(plan.length, spec=spec))
 
 
 def _builtin_length(

@@ -11,6 +11,7 @@ from msgspec.structs import replace
 
 from gossamer.common.errors import UsageError
 from gossamer.node.home.folder import Home
+from gossamer.training.spec.card import NO_CARD, CardSpec
 from gossamer.training.spec.models import ONE_BYTE_RANK_MAX, GptSpec, HuggingFaceSpec
 from gossamer.training.spec.sections import HELD_OUT_BYTES_MAX, JsonlDataSpec, TextDataSpec
 
@@ -80,6 +81,7 @@ class RunRequest:
     """A table of sentence pairs for the result."""
     questions: tuple[str, ...] = ()
     """For the result to answer."""
+    card: CardSpec = NO_CARD
     length: LengthRequest = LengthRequest()
     usage: DataUsage = DataUsage()
     lora: bool = False
@@ -114,6 +116,9 @@ class RunRequest:
             "--one-byte": self.one_byte,
             "--pairs": self.pairs,
             "--question": self.questions,
+            "--language": self.card.languages,
+            "--data-source": self.card.data_source,
+            "--data-license": self.card.data_license,
         }
         for flag, value in tuning.items():
             if value and self.model is None:

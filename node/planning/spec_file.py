@@ -48,6 +48,7 @@ ABOUT = {
     "exchange": "The steps between merges or exchanges.",
     "merge": "How merges are checked, and how long they wait for stragglers.",
     "outer": "The outer optimizer, which applies the members' average.",
+    "card": "What the model card says about the data. Everyone who joins the run can read it.",
     "earlier": "The training behind the initial weights, for the model card. Everyone who joins the run can read it.",
 }
 ABOUT_OWN_DATA = {
@@ -85,6 +86,7 @@ ABOUT_KEYS = {
     "measure_forgetting": "the verdict also shows the loss on general text.",
     "replay": "the share of the tokens that rehearse what the untrained model writes. Remove it to train without.",
     "questions": "the result shows the model's answers to these, before and after the run.",
+    "measure_earlier": "the verdict also shows the loss on this run's held-out text, and on general text.",
     "accumulate": "the number of such batches that make one step.",
     "recipe": "the version of the rules for which this file was written.",
     "stewards": "the peer ids of those who may end the run, roll it back or block a member (gossamer keys show).",

@@ -53,7 +53,7 @@ def text_warnings(spec: RunSpec, pretrained: Pretrained, data: DataSummary | Non
     ids = [each.ids for each in tokenizer.encode_batch(excerpts, add_special_tokens=False)]
     warnings += _lost_text(excerpts, tokenizer.decode_batch(ids, skip_special_tokens=False))
     if data.is_plain_text:
-        warnings += _foreign_markers(excerpts, tokenizer)
+        warnings += [*_foreign_markers(excerpts, tokenizer), *_escaped_line_breaks(data)]
     if is_pretraining(spec):
         tokens_per_byte = sum(map(len, ids)) / max(1, len("".join(excerpts).encode()))
         warnings += _short_texts(data, tokens_per_byte, spec.model.context)
@@ -88,6 +88,18 @@ def _foreign_markers(excerpts: list[str], tokenizer: Any) -> Iterator[PlanWarnin
                 f"{marker} is not a token of this tokenizer, so it is learned as text",
                 "if it is a separator, put it on lines of its own in a text file, or remove it from records",
             )
+
+
+def _escaped_line_breaks(data: DataSummary) -> Iterator[PlanWarning]:
+    """As in MADLAD-400. Code and formulas have the same two characters, so they are never converted unasked."""
+    texts = [
+        (each.text.strip(), weight) for each, weight in data.lengths.weighted() if isinstance(each, Text)
+    ]
+    if 2 * sum(weight for text, weight in texts if "\\n" in text and "\n" not in text) > data.lengths.count:
+        yield PlanWarning(
+            "most texts have the characters \\n instead of line breaks, and the model would learn to write them",
+            r"""convert the records: gzip -dcf FILE | jq -c '.text |= gsub("\\\\n"; "\n")' > fixed.jsonl""",
+        )
 
 
 def _short_texts(data: DataSummary, tokens_per_byte: float, context: int) -> Iterator[PlanWarning]:

@@ -12,7 +12,7 @@ from gossamer.training.spec.models import HuggingFaceSpec, MlpSpec
 from gossamer.training.spec.run_spec import RunSpec
 
 MEMBERS_NAMED_MAX = 8
-NEW_TEXT = "the new text"
+NEW_TEXT, NEW_DATA, TAUGHT_TEXT = "the new text", "the new data", "the text taught earlier"
 GENERAL_TEXT = "general text"
 PAIRS = "the sentence pairs"
 MAYBE_TRAINED = "the held-out data may have been trained under the rules of an earlier version"
@@ -91,9 +91,12 @@ def _privacy_text(spec: RunSpec, members: list[MemberPart], history: RunHistory,
 def _sources(spec: RunSpec, losses: Comparison) -> list[SourceResult]:
     if not losses.mixed:
         return []
-    shares = [(source.label or NEW_TEXT, share) for source, share in spec.shared_sources] or [(NEW_TEXT, 1.0)]
+    new = NEW_TEXT if spec.measures_forgetting else NEW_DATA
+    shares = [(source.label or new, share) for source, share in spec.shared_sources] or [(new, 1.0)]
     sources = [(label, share, share_text(share)) for label, share in shares]
-    if spec.measures_forgetting:
+    if spec.measured_run:
+        sources.append((TAUGHT_TEXT, 0.0, f"held out by the members of the run {spec.measured_run[:16]}"))
+    if spec.measures_general_text:
         sources.append((GENERAL_TEXT, 0.0, "a model-written English sample"))
     return [
         SourceResult(

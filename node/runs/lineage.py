@@ -6,22 +6,24 @@ derived from the runs that are still in the home.
 
 from __future__ import annotations
 
-import heapq
 import math
 
 from msgspec import UNSET
 from msgspec.structs import replace
 
+from gossamer.gossip.presence.names import shown_id
 from gossamer.node.data_text import data_text, shared_text
-from gossamer.node.history.run_history import KnownMember
+from gossamer.node.history.training_record import members_in, summed
 from gossamer.node.home.folder import Home
 from gossamer.node.runs.past_runs import PastRun, continued_run, past_run
 from gossamer.node.runs.stored_run import StoredRun
 from gossamer.node.runs.trained_data import read_trained_data
 from gossamer.training.inner.optimizers import learning_rate
+from gossamer.training.publish.history import History
+from gossamer.training.publish.model_card import TrainingRecord
+from gossamer.training.spec.card import NO_CARD
 from gossamer.training.spec.earlier import (
     DATA_CHARS_MAX,
-    MEMBERS_MAX,
     EarlierMember,
     EarlierRun,
     EarlierSpec,
@@ -85,7 +87,7 @@ async def training_before(home: Home, spec: RunSpec, depth: int = 0) -> EarlierS
 
 def _with_private_runs(home: Home, spec: RunSpec, earlier: EarlierSpec) -> EarlierSpec:
     """Add the budgets that a spec does not list. Only private runs can be continued as one."""
-    if earlier.private_runs:
+    if earlier.private_runs or earlier.exported:  # An export lists them itself.
         return earlier
     runs = []
     for run in earlier.runs:
@@ -116,53 +118,57 @@ async def training_through(
     before = await training_before(home, spec, depth) or NO_TRAINING
     members = _members(run, is_best)
     tokens = sum(member.tokens for member in members)
-    data = shared_text(spec) if spec.shared_data else data_text(spec)
-    summary = EarlierRun(
-        name=spec.name,
-        id=run.id.hex(),
-        data=data[:DATA_CHARS_MAX],
-        tokens=tokens,
-        closed=spec.is_closed or UNSET,
-    )
     rate = spec.optimizer.learning_rate
     return EarlierSpec(
         tokens=before.tokens + tokens,
         length=before.length + _trained_length(run, is_best),
         peak_rate=run.rate_factor * (before.peak_rate if rate == before.planned_rate else rate),
         planned_rate=0.0,
-        runs=(*before.runs, summary)[-CONTINUED_RUNS_MAX:],
-        members=_summed([*before.members, *members]),
+        runs=(*before.runs, _summary(spec, tokens))[-CONTINUED_RUNS_MAX:],
+        members=summed([*before.members, *members]),
         private_runs=private_runs_through(spec, before) or UNSET,
         conversations=(await read_trained_data(run.disk)).has_conversations or before.conversations,
     )
 
 
 def _members(run: StoredRun, is_best: bool) -> list[EarlierMember]:
-    history, best = run.history, run.curve.best
-    height = best.point.height if is_best and best else None
-    merged = history.counter.current.members
-    return [
-        EarlierMember(
-            peer=peer,
-            name=history.members.get(peer, KnownMember()).name,
-            tokens=history.tokens_of(peer, height) or 0,
-            merges=merged[peer].merges if merged else 0,
-        )
-        for peer in merged or history.members  # One-byte mode has no merges.
-    ]
+    best = run.curve.best
+    return members_in(run.history, best.point.height if is_best and best else None)
 
 
-def _summed(members: list[EarlierMember]) -> tuple[EarlierMember, ...]:
-    by_peer: dict[str, EarlierMember] = {}
-    for member in members:
-        known = by_peer.get(member.peer, replace(member, tokens=0, merges=0))
-        by_peer[member.peer] = replace(
-            known,
-            name=member.name or known.name,
-            tokens=known.tokens + member.tokens,
-            merges=known.merges + member.merges,
-        )
-    return tuple(heapq.nlargest(MEMBERS_MAX, by_peer.values(), key=lambda member: member.tokens))
+def _summary(spec: RunSpec, tokens: int) -> EarlierRun:
+    card = spec.card or NO_CARD
+    data = shared_text(spec) if spec.shared_data else data_text(spec)
+    facts = (
+        card.data_license and f"license: {card.data_license}",
+        card.data_source and f"source: {card.data_source}",
+    )
+    return EarlierRun(
+        name=spec.name,
+        id=run_id(spec).hex(),
+        data="; ".join(filter(None, (data, *facts)))[:DATA_CHARS_MAX],
+        tokens=tokens,
+        closed=spec.is_closed or UNSET,
+    )
+
+
+def exported_history(spec: RunSpec, record: TrainingRecord) -> History:
+    """Return the training behind an export. A whole peer id would let its readers look for the member's address."""
+    before = record.earlier or NO_TRAINING
+    members = summed([*before.members, *record.credited])
+    tokens = sum(member.tokens for member in record.credited)
+    training = replace(
+        NO_TRAINING,
+        tokens=before.tokens + tokens,
+        runs=(*before.runs, _summary(spec, tokens))[-CONTINUED_RUNS_MAX:],
+        members=tuple(replace(member, peer=shown_id(member.peer)) for member in members),
+    )
+    return History(
+        training=training,
+        unit="records" if spec.privacy else "tokens",
+        languages=(spec.card or NO_CARD).languages,
+        taught_by=run_id(spec).hex() if is_pretraining(spec) else spec.measured_run,
+    )
 
 
 def _trained_length(run: StoredRun, is_best: bool) -> int:

@@ -42,7 +42,9 @@ def successor_of(home: Home, closed: PastRun) -> PastRun | None:
     continuing = [
         past
         for past in past_runs(home)
-        if past.spec.earlier and [each.id for each in past.spec.earlier.runs[-1:]] == [closed.id.hex()]
+        if (earlier := past.spec.earlier)
+        and not earlier.exported
+        and [each.id for each in earlier.runs[-1:]] == [closed.id.hex()]
     ]
     found = max(continuing, key=lambda past: (past.id == last, past.own_step), default=None)
     return found or past_run(home, run_id(unchanged_successor(closed.spec)))

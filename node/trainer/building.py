@@ -22,6 +22,7 @@ from gossamer.node.home.folder import Home
 from gossamer.node.migrate.code_pages import with_stored_encodings
 from gossamer.node.migrate.held_out import with_stored_held_out
 from gossamer.node.runs.pair_files import intact_pairs_file
+from gossamer.node.runs.taught_text import earlier_text, keep_taught_text
 from gossamer.node.runs.trained_precision import remember_precision
 from gossamer.node.runs.unfinished import (
     continue_reading,
@@ -201,6 +202,8 @@ def build_trainer(
     if spec.replay_share:
         assert isinstance(task, LanguageTask)
         trainer.replay = Replay(spec, task, setup.run_folder / REPLAY_FOLDER, run_id(spec) + peer.encode())
+    if isinstance(task, LanguageTask):
+        keep_taught_text(Home.at(setup.data_folder), spec, task.held_out_texts)
     inherit_optimizer(trainer, setup.run_folder)
     if trainer.reader:
         continue_reading(trainer.reader, spec, Home.at(setup.data_folder))
@@ -271,7 +274,9 @@ def data_location(data_folder: Path, config: NodeConfig, spec: RunSpec) -> DataL
     reading, run_folder = partial(last_reading, home, run_id(spec)), home.run_folder(run_id(spec))
     location = with_stored_encodings(location, spec, run_folder, config.part, reading)
     location = with_stored_held_out(location, spec, run_folder)
-    return dataclasses.replace(location, pairs=intact_pairs_file(home, spec))
+    return dataclasses.replace(
+        location, pairs=intact_pairs_file(home, spec), earlier_text=earlier_text(home, spec)
+    )
 
 
 def _configured_location(data_folder: Path, config: NodeConfig, spec: RunSpec) -> DataLocation:

@@ -18,11 +18,11 @@ from gossamer.node.daemon.control.socket import (
     HandOver,
     MakeAdvert,
     MakeInvite,
-    Sample,
     Stop,
     serve_control,
 )
 from gossamer.node.home.folder import Home
+from gossamer.node.model.chat_request import Sample
 from gossamer.node.model.export_request import Export
 from gossamer.node.status import (
     LogStatus,

@@ -17,7 +17,8 @@ from gossamer.netsim.world.queries import last_merge_of, merge_count_of
 from gossamer.netsim.world.world import World
 from gossamer.node.base.base import spec_based_on
 from gossamer.node.costs import Costs
-from gossamer.node.daemon.control.socket import Evaluate, Sample, Stop
+from gossamer.node.daemon.control.socket import Evaluate, Stop
+from gossamer.node.model.chat_request import Sample
 from gossamer.training.publish.model_card import ModelCard
 from gossamer.training.publish.model_folder import write_model
 from tests.devices.daemons import Daemon

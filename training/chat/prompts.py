@@ -79,6 +79,7 @@ class ChatFormat:
         self._ends = {end for end in (ends if isinstance(ends, list) else [ends]) if isinstance(end, int)}
         self.text_ends = frozenset({*self._ends, *self._encoder.end_of_text()})
         """The tokens that end a plain text."""
+        self.start_tokens = self._encoder.beginning("")
         self._positions = positions_of(pretrained)
         added = self.tokenizer.get_added_tokens_decoder().values()
         self._special = [token.content for token in added if token.special]

@@ -13,9 +13,8 @@ from numpy.typing import NDArray
 from torch import Tensor
 from torch.func import functional_call
 
-from gossamer.training.data.batches.windows import IGNORE_INDEX, Batch, on_device, sample_symbol
+from gossamer.training.data.batches.windows import IGNORE_INDEX, Batch, on_device
 from gossamer.training.data.evaluation.pairs import stored_pairs
-from gossamer.training.data.general_text import general_passages
 from gossamer.training.data.loading.location import DataLocation
 from gossamer.training.data.sharing import Integers, Sequences
 from gossamer.training.data.splits.overlap import NO_OVERLAP, Overlap
@@ -27,6 +26,7 @@ from gossamer.training.models.streaming.loading import RESIDENT_FP32, FrozenBase
 from gossamer.training.models.tuning.tuned_model import TunedModel
 from gossamer.training.spec.models import HuggingFaceSpec
 from gossamer.training.spec.run_spec import RunSpec
+from gossamer.training.tokens.continuation import Continuer
 from gossamer.training.tokens.dataset import PackedSequences
 from gossamer.training.tokens.general_tokens import GeneralTokens
 from gossamer.training.tokens.member_tokens import open_tokens
@@ -76,7 +76,10 @@ class LanguageTask(TunedModel):
             tokens = open_tokens(spec, location, encoder, part=part, seed=seed)
             data = tokens.sample
             style = encoder.style_of(_sampled_documents(tokens.sequences)) if data.has_chats else None
-            general = GeneralTokens(encoder, model.context) if spec.measures_forgetting else None
+            watched = (
+                [GeneralTokens(encoder, model.context, location.earlier_text)] if spec.measured_run else []
+            )
+            watched += [GeneralTokens(encoder, model.context)] if spec.measures_general_text else []
         super().__init__(
             spec,
             pretrained,
@@ -103,20 +106,21 @@ class LanguageTask(TunedModel):
             PublicCount(tokens.private.public_count, seed) if tokens.private else tokens.sequences
         )
         self._mixed_held_out = tokens.mixed_held_out
-        self._general = general
+        self._watched, self._measures_forgetting = watched, spec.measures_forgetting
         self._held_out = tokens.held_out.held_out
         self._held_out_documents = tokens.held_out.held_out_documents
         self.passage_encoder = TokenPassages(encoder)
         self.pairs = stored_pairs(location.pairs)
         """The run's sentence pairs. Empty if it has none, or if this member could not obtain them."""
         self._tokenizer = encoder.tokenizer
+        self._start_tokens = encoder.beginning("")
         self._seed = spec.seed
         self.device = device
 
     @property
     def checks_chat(self) -> bool:
         """True if the result says whether the model still chats."""
-        return self._general is not None and bool(self.spec.lora) and self.base_chats
+        return self._measures_forgetting and bool(self.spec.lora) and self.base_chats
 
     def batch(self, number: int) -> Batch:
         return self.as_batch(self._batches.at(number))
@@ -140,21 +144,24 @@ class LanguageTask(TunedModel):
         return map(self.as_batch, batches)
 
     def mixed_held_out(self) -> Iterator[HeldOutSource]:
-        """Yield the held-out data of each further source of a mixture, then the general text if it is measured."""
+        """Yield the held-out data of each further source of a mixture, then any earlier and general text."""
         for data in self._mixed_held_out:
             batches = data.held_out(context=self.spec.context, rows=self._evaluated_rows)
             yield HeldOutSource(map(self.as_batch, batches), data.overlap)
-        if general := self._general:
-            batches = general.batches(self._evaluated_rows)
-            yield HeldOutSource(map(self.as_batch, batches), sequence_counts=general.sequence_counts)
+        for text in self._watched:
+            batches = text.batches(self._evaluated_rows)
+            yield HeldOutSource(map(self.as_batch, batches), sequence_counts=text.sequence_counts)
 
     def held_out_passages(self) -> Iterator[list[Passage]]:
         """Yield the held-out data for scoring, and then that of each source in ``mixed_held_out``."""
         yield self.passage_encoder.held_out(self._held_out_documents())
         for data in self._mixed_held_out:
             yield self.passage_encoder.held_out(data.held_out_documents())
-        if self._general:
-            yield self.passage_encoder.texts(general_passages())
+        for text in self._watched:
+            yield self.passage_encoder.texts(text.texts)
+
+    def held_out_texts(self) -> Iterator[str]:
+        return filter(None, map(self.passage_encoder.text_of, self._held_out_documents()))
 
     @property
     def _evaluated_rows(self) -> int:
@@ -163,22 +170,17 @@ class LanguageTask(TunedModel):
     def held_out_sequences(self) -> Iterator[PackedSequences]:
         return self._held_out(context=self.spec.context, rows=1)
 
-    @torch.inference_mode()
     def sample(self, weights: dict[str, Tensor], prompt: bytes, count: int, temperature: float) -> bytes:
-        """Generate ``count`` bytes, or fewer if the model's tokens decode to nothing."""
-        generator = torch.Generator().manual_seed(self._seed)
-        text = prompt.decode(errors="replace") or "\n"
-        # A tokenizer may drop a lone newline, but the model needs at least one token.
-        tokens = self._tokenizer.encode(text, add_special_tokens=False).ids or [0]
-        prompt_bytes = len(self._text(tokens))
-        for _ in range(count):
-            window_BT = torch.tensor([tokens[-self.spec.context :]], device=self.device)
-            last = torch.tensor([window_BT.shape[1] - 1], device=self.device)
-            logits_1V = functional_call(self.model, weights, (PackedInputs(window_BT, logit_indices=last),))
-            tokens.append(sample_symbol(logits_1V[0].float().cpu(), temperature, generator))
-            if len(self._text(tokens)) >= prompt_bytes + count:
-                break
-        return self._text(tokens)[prompt_bytes:][:count]
+        def next_logits(window: list[int]) -> Tensor:
+            window_BT, last = (torch.tensor([each], device=self.device) for each in (window, len(window) - 1))
+            logits_1V: Tensor = functional_call(
+                self.model, weights, (PackedInputs(window_BT, logit_indices=last),)
+            )
+            return logits_1V[0]
+
+        return Continuer(next_logits, self.spec.context, self._seed).text_after(
+            prompt.decode(errors="replace"), count, temperature, self._tokenizer, self._start_tokens
+        )
 
     def unlearnable_tokens(self) -> list[str]:
         """Return the added tokens in a sample of the data that are both untrained and frozen."""
@@ -198,10 +200,6 @@ class LanguageTask(TunedModel):
             frozen & set(np.unique(ids).tolist()) for ids in (sample.tokens[precedes_target], sample.targets)
         )
         return [added[number].content for number in sorted(self.base_rows().untrained(inputs, targets))]
-
-    def _text(self, tokens: list[int]) -> bytes:
-        text: str = self._tokenizer.decode(tokens, skip_special_tokens=False)
-        return text.encode()
 
     def as_batch(self, packed: PackedSequences) -> Batch:
         return packed_batch(packed, self.device)

@@ -73,6 +73,8 @@ def _first_that_fits(
     fitting = [each for each in _candidates(machine, workload, preferences) if _fits(machine, workload, each)]
     if not fitting:
         return None
+    if workload.is_harmed_by_4_bits:  # Streaming from RAM costs only some speed.
+        fitting.sort(key=lambda each: (each.stream_from == "disk", each.base_dtype == "nf4"))
     sources = (None, "ram", fitting[0].stream_from)
     unchanged = (
         each

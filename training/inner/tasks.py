@@ -19,7 +19,7 @@ from torch.func import functional_call
 from gossamer.common.errors import GossamerError
 from gossamer.training.data.batches.corpus import Corpus, Symbols, TextBatches, held_out_windows
 from gossamer.training.data.batches.labelled import Examples, LabelledBatches, LabelledData
-from gossamer.training.data.batches.windows import Batch, on_device, sample_symbol
+from gossamer.training.data.batches.windows import Batch, on_device
 from gossamer.training.data.held_out_pin import with_pinned_held_out
 from gossamer.training.data.loading.location import DataLocation
 from gossamer.training.data.shards.documents import is_sharded
@@ -37,6 +37,7 @@ from gossamer.training.models.tuning.tuned_model import BaseDtype
 from gossamer.training.spec.models import GptSpec, HuggingFaceSpec, MlpSpec
 from gossamer.training.spec.run_spec import RunSpec
 from gossamer.training.spec.sections import NpzDataSpec
+from gossamer.training.tokens.continuation import Continuer
 from gossamer.training.tokens.dataset import PackedSequences
 from gossamer.training.tokens.member_tokens import TokenRequest
 from gossamer.training.tokens.run_rules import with_run_rules
@@ -206,15 +207,26 @@ class _ByteTask:
         self._context = model.context
         self._seed = spec.seed
 
-    @torch.inference_mode()
     def sample(self, weights: dict[str, Tensor], prompt: bytes, count: int, temperature: float) -> bytes:
-        generator = torch.Generator().manual_seed(self._seed)
-        text = list(prompt or b"\n")
-        for _ in range(count):
-            window_BT = torch.tensor([text[-self._context :]], device=self.device)
-            logits_V = functional_call(self.model, weights, (window_BT,))[0, -1].cpu()
-            text.append(sample_symbol(logits_V, temperature, generator))
-        return bytes(text[len(text) - count :])
+        continuer = byte_continuer(self.model, weights, self._context, self._seed)
+        return continuer.bytes_after(prompt, count, temperature)
+
+
+def byte_continuer(model: nn.Module, weights: dict[str, Tensor], context: int, seed: int) -> Continuer:
+    def next_logits(window: list[int]) -> Tensor:
+        window_BT = torch.tensor([window], device=next(model.parameters()).device)
+        logits_V: Tensor = functional_call(model, weights, (window_BT,))[0, -1]
+        return logits_V
+
+    return Continuer(next_logits, context, seed)
+
+
+def cannot_generate() -> TaskError:
+    return TaskError(
+        "this run's model cannot generate text",
+        why="it is a classifier",
+        fix="evaluate it instead: gossamer eval",
+    )
 
 
 class TextTask(_ByteTask):
@@ -342,11 +354,7 @@ class LabelledTask:
             yield self._tensors(self._held_out.take(slice(start, min(count, start + self._rows))))
 
     def sample(self, weights: dict[str, Tensor], prompt: bytes, count: int, temperature: float) -> bytes:
-        raise TaskError(
-            "this run's model cannot generate text",
-            why="it is a classifier",
-            fix="evaluate it instead: gossamer eval",
-        )
+        raise cannot_generate()
 
     def _tensors(self, examples: Examples) -> Batch:
         return on_device(examples.x, self.device), on_device(examples.y, self.device)

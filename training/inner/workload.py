@@ -30,6 +30,9 @@ from gossamer.training.spec.step_plan import StepPlan
 OVERFLOW_IN_FP16 = ("gemma", "recurrent_gemma", "gpt_oss")
 """Prefixes of model types whose activations can exceed the range of fp16. The trainer detects any others."""
 
+HARMED_BY_4_BITS = ("qwen3_5",)
+"""Prefixes of model types that lose unusually much in 4 bits, according to Unsloth."""
+
 SAVED_PER_OUTPUT = 1.5
 """Values saved for backward per output of a linear layer. Activation functions and repeated keys add the half."""
 SAVED_BY_PYTHON_GELU = 4
@@ -110,6 +113,7 @@ class Workload:
     caps_logits: bool = False
     overflows_in_fp16: bool = False
     is_four_bit: bool = False
+    is_harmed_by_4_bits: bool = False
     """True if the checkpoint is already quantized."""
     has_fp32_scales: bool = False
     """True if it is quantized without double quantization."""
@@ -191,6 +195,7 @@ def workload_of(spec: RunSpec, config: str | None = None) -> Workload | None:
         # With differential privacy, the loss scale of fp16 would depend on the records.
         overflows_in_fp16=bool(spec.privacy) or str(fields.get("model_type")).startswith(OVERFLOW_IN_FP16),
         is_four_bit=bool(four_bit),
+        is_harmed_by_4_bits=str(fields.get("model_type")).startswith(HARMED_BY_4_BITS),
         has_fp32_scales=bool(four_bit) and not four_bit.get("bnb_4bit_use_double_quant"),
     )
 

@@ -14,6 +14,7 @@ from gossamer.training.models.loading.pretrained_weights import WEIGHTS
 from gossamer.training.models.pretrained import GENERATION_CONFIG, TOKENIZER_CONFIG, Pretrained
 from gossamer.training.models.tuning.tuned_model import TunedModel
 from gossamer.training.publish.generation_config import generation_config, stop_tokens
+from gossamer.training.publish.history import History, with_history
 from gossamer.training.publish.local_paths import without_paths
 from gossamer.training.publish.private_runs import private_runs_in, with_private_runs
 from gossamer.training.publish.receipt import Receipt
@@ -22,7 +23,9 @@ from gossamer.training.spec.earlier import PrivateRun
 from gossamer.training.tokens.tokenization import ModelEncoder
 
 
-def companion_files(task: TunedModel, private_runs: Sequence[PrivateRun] = ()) -> dict[str, bytes]:
+def companion_files(
+    task: TunedModel, private_runs: Sequence[PrivateRun] = (), history: History | None = None
+) -> dict[str, bytes]:
     """Return the files by name. ``private_runs`` are all those behind the weights. Raises GossamerError."""
     files = task.files()
     files.pop(CARD, None)  # It holds only the base model's license entries.
@@ -32,6 +35,8 @@ def companion_files(task: TunedModel, private_runs: Sequence[PrivateRun] = ()) -
         texts = tokenizer_files(task.described, encoder, chats=task.chats)
     texts[GENERATION_CONFIG] = generation_config(task.described, stops)
     texts[TOKENIZER_CONFIG] = with_private_runs(texts[TOKENIZER_CONFIG], private_runs)
+    if history:
+        texts[TOKENIZER_CONFIG] = with_history(texts[TOKENIZER_CONFIG], history)
     files |= {name: text.encode() for name, text in texts.items()}
     configs = [name for name in files if name.endswith("config.json")]
     return files | {name: without_paths(files[name].decode()).encode() for name in configs}

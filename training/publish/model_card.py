@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import json
 import re
+import shlex
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -16,7 +17,8 @@ from msgspec import UNSET
 from gossamer.common.coverage import apart_text, epochs_text
 from gossamer.common.formatting import pluralize
 from gossamer.training.privacy.spent import epsilon_text
-from gossamer.training.spec.earlier import EarlierSpec, PrivateRun, total_epsilon
+from gossamer.training.spec.card import NO_CARD, CardSpec
+from gossamer.training.spec.earlier import EarlierMember, EarlierSpec, PrivateRun, total_epsilon
 from gossamer.training.spec.models import HuggingFaceSpec
 from gossamer.training.spec.privacy import DELTA_MAX
 from gossamer.training.spec.shared_data import SharedDataSpec
@@ -69,6 +71,8 @@ class TrainingRecord:
     """The merges that were rollbacks, each with the merge to which it returned."""
     earlier: EarlierSpec | None = None
     """The runs before this one. ``members`` covers them, and the other fields do not."""
+    credited: Sequence[EarlierMember] = ()
+    """This run's members, for the history that an export carries."""
     curves: Sequence[TrainingCurve] = ()
     held_out: Sequence[HeldOutPoint] = ()
     best: HeldOutPoint | None = None
@@ -107,6 +111,7 @@ class ModelCard:
     """True if prompts and completions were trained without the model's chat template."""
     shared: SharedDataSpec | None = None
     """Set if all members trained on the same data, which ``data`` then describes."""
+    about: CardSpec = NO_CARD
     epsilon_max: float | None = None
     """Set for a run with differential privacy, whose counts are of records."""
     private_runs: Sequence[PrivateRun] = ()
@@ -128,6 +133,7 @@ def private_card(card: ModelCard, epsilon_max: float) -> ModelCard:
         has_start=card.has_start,
         merge=card.merge,
         plain_completions=card.plain_completions,
+        about=card.about,
         epsilon_max=epsilon_max,
         private_runs=card.private_runs,
         record=TrainingRecord(
@@ -156,19 +162,23 @@ class BaseModel:
 
 
 def write_card(
-    card: ModelCard, model: HuggingFaceSpec, base: BaseModel, *, adapter: bool, chats: bool
+    card: ModelCard, model: HuggingFaceSpec, base: BaseModel, *, adapter: bool, chats: bool, gguf: str = ""
 ) -> str:
+    """``gguf`` is the name of the file, if the card describes one. Such a card has no chart next to it."""
     is_plain = chats and card.plain_completions
     example = _CHAT_EXAMPLE if chats and not is_plain else _TEXT_EXAMPLE
     if adapter:
         example = _peft_example(model, base)
+    syntax, library = "python", "peft" if adapter else "transformers"
+    if gguf:
+        syntax, library, example = "sh", "gguf", _gguf_example(gguf, chats=chats and not is_plain)
     notes = [_WITH_BASE] if base.is_included else []
     notes += [f"{ROWS_WARNING}."] if adapter and model.lora and model.lora.trains_embeddings else []
     notes += [_PLAIN_COMPLETIONS] if is_plain else []
     if missing := card.record.finished_without:
         notes.append(f"The exporting member {_escaped(apart_text(missing))}.")
     how = "from scratch " if model.from_scratch else ""
-    front = "\n".join(_front_matter(model, base, card.shared, adapter=adapter))
+    front = "\n".join(_front_matter(model, base, card, library))
     rows = "\n".join(f"| {name} | {value} |" for name, value in _facts(card, model, base))
     sections = "".join(
         f"\n{part}\n"
@@ -176,7 +186,7 @@ def write_card(
             *notes,
             *_privacy_section(card),
             *_earlier_section(card.record.earlier, card.unit),
-            *_loss_section(card.record, has_result=card.loss_after is not None),
+            *(() if gguf else _loss_section(card.record, has_result=card.loss_after is not None)),
             *_members_section(card),
         )
     )
@@ -193,7 +203,7 @@ def write_card(
 |---|---|
 {rows}
 
-```python
+```{syntax}
 {example}
 ```
 {sections}"""
@@ -236,6 +246,11 @@ _WITH_BASE = (
 )
 
 
+def _gguf_example(name: str, *, chats: bool) -> str:
+    program = "llama-cli" if chats else 'llama-completion -p "Once upon a time" -n 100'
+    return f"{program} -m {shlex.quote(_printable(name).replace('`', ''))}"
+
+
 def _peft_example(model: HuggingFaceSpec, base: BaseModel) -> str:
     auto = "AutoModelForImageTextToText" if base.is_multimodal else "AutoModelForCausalLM"
     if model.name is UNSET:
@@ -245,9 +260,10 @@ def _peft_example(model: HuggingFaceSpec, base: BaseModel) -> str:
     return _PEFT_EXAMPLE.format(auto=auto, base=json.dumps(model.name, ensure_ascii=False) + revision)
 
 
-def _front_matter(
-    model: HuggingFaceSpec, base: BaseModel, shared: SharedDataSpec | None, *, adapter: bool
-) -> Iterator[str]:
+def _front_matter(model: HuggingFaceSpec, base: BaseModel, card: ModelCard, library: str) -> Iterator[str]:
+    shared, adapter = card.shared, library == "peft"
+    if languages := card.about.languages:
+        yield f"language: {json.dumps(languages)}"  # Without quotes, the code of Norwegian would be false.
     for key, value in base.license.items():
         yield f"{key}: {json.dumps(value)}"
     if model.name is not UNSET:
@@ -255,7 +271,7 @@ def _front_matter(
         yield f"base_model_relation: {'adapter' if adapter else 'finetune'}"
     if shared and shared.name:
         yield f"datasets: [{json.dumps(shared.name)}]"
-    yield f"library_name: {'peft' if adapter else 'transformers'}"
+    yield f"library_name: {library}"
     yield "pipeline_tag: text-generation"
     yield "tags:"
     yield f"- {TAG}"
@@ -277,12 +293,17 @@ def _origin(model: HuggingFaceSpec, base: BaseModel) -> Iterator[tuple[str, str]
 
 def _facts(card: ModelCard, model: HuggingFaceSpec, base: BaseModel) -> Iterator[tuple[str, str]]:
     yield from _origin(model, base)
+    if card.about.languages:
+        yield "Languages", ", ".join(card.about.languages)
     if model.lora is not UNSET:
         yield "Adapters", f"rank {model.lora.rank}, alpha {model.lora.alpha:g}"
         if rows := model.lora.row_ids:
             yield "Trained embeddings", f"{len(rows):,} frequent tokens"
     yield "Run", f"{_escaped(card.run)}, {_escaped(card.run_id)}"
     yield "Data of all members" if card.shared else "Data of the exporting member", _escaped(card.data)
+    for name, text in (("Source", card.about.data_source), ("License", card.about.data_license)):
+        if text:
+            yield f"{name} of that data", _escaped(text)
     if card.shared and card.shared.revision:
         yield "Revision of that data", card.shared.revision
     if (epochs := card.record.epochs) is not None:
@@ -305,7 +326,8 @@ def _training_facts(card: ModelCard) -> Iterator[tuple[str, str]]:
     earlier = card.record.earlier
     yield f"Training {card.unit} of all members", f"{_tokens_of(card) + (earlier.tokens if earlier else 0):,}"
     if earlier:
-        yield "Of those, in earlier runs", f"{earlier.tokens:,}"
+        is_counted = earlier.tokens or not earlier.runs
+        yield "Of those, in earlier runs", f"{earlier.tokens:,}" if is_counted else "not counted"
     elif card.has_start:
         yield (
             "Earlier training",
@@ -364,7 +386,8 @@ def _earlier_section(earlier: EarlierSpec | None, unit: str) -> Iterator[str]:
         yield "## Earlier runs"
         yield "The model was trained in these runs first. The losses on this page cover only the last run."
         yield "\n".join(
-            f"* {_escaped(run.name)} ({run.id[:16]}): {run.tokens:,} {unit}. Data: {_escaped(run.data)}."
+            f"* {_escaped(run.name)} ({run.id[:16]}): {f'{run.tokens:,} {unit}. ' if run.tokens else ''}"
+            f"Data: {_escaped(run.data)}."
             for run in earlier.runs
         )
 

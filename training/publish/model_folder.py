@@ -32,6 +32,7 @@ from gossamer.training.models.tuning.tuned_checkpoint import tuned_config, tuned
 from gossamer.training.models.tuning.tuned_model import TunedModel
 from gossamer.training.publish.base_copy import copy_base
 from gossamer.training.publish.companion_files import companion_files
+from gossamer.training.publish.history import History
 from gossamer.training.publish.license import License
 from gossamer.training.publish.local_paths import without_paths
 from gossamer.training.publish.loss_chart import draw_losses
@@ -63,6 +64,7 @@ def write_model(
     *,
     merged: bool,
     card: ModelCard,
+    history: History | None = None,
     dtype: torch.dtype | None = None,
     has_base: bool = True,
     rounded: bool = False,
@@ -92,7 +94,7 @@ def write_model(
     includes_base = adapter and task.spec.name is UNSET and has_base
     card = replace(card, private_runs=private_runs_in(task, card.private_runs))
     with replacing_folder(folder, receipt.names.__contains__) as staging:
-        for name, data in companion_files(task, card.private_runs).items():
+        for name, data in companion_files(task, card.private_runs, history).items():
             if name != CONFIG or includes_base:
                 (staging / name).write_bytes(data)
         if adapter:
@@ -109,6 +111,22 @@ def write_model(
         _add_receipt(staging, folder, receipt)
         size = sum(file.stat().st_size for file in staging.iterdir())
     return WrittenModel("adapter" if adapter else "model", folder, size)
+
+
+def write_gguf_card(gguf: Path, task: TunedModel, card: ModelCard) -> Path | None:
+    """Write the card next to the file, unless something else has its name. Raises GossamerError or OSError."""
+    path, receipt = gguf_card_path(gguf), Receipt.of_file(gguf, card.run_id)
+    if not receipt.may_replace(path):
+        return None
+    card = replace(card, private_runs=private_runs_in(task, card.private_runs))
+    base = BaseModel(_base_folder(task), License.of(task.files()).fields)
+    with receipt.replacing(path) as staged:
+        write_text(staged, write_card(card, task.spec, base, adapter=False, chats=task.chats, gguf=gguf.name))
+    return path
+
+
+def gguf_card_path(gguf: Path) -> Path:
+    return gguf.with_suffix(f".{CARD}")
 
 
 def _add_receipt(staging: Path, folder: Path, receipt: Receipt) -> None:

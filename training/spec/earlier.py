@@ -11,7 +11,7 @@ from gossamer.training.spec.models import Section
 from gossamer.training.spec.sections import CONTINUED_RUNS_MAX, RunId
 
 MEMBERS_MAX = 64
-DATA_CHARS_MAX = 200
+DATA_CHARS_MAX = 400
 
 Tokens = Annotated[int, Meta(ge=0, le=2**60)]
 Rate = Annotated[float, Meta(ge=0, le=1e6)]
@@ -65,7 +65,7 @@ class EarlierMember(Section, frozen=True):
     """What one member has contributed to all earlier runs."""
 
     peer: Annotated[str, Meta(pattern=r"^[A-Za-z0-9-]{1,64}\Z")]
-    """The member's peer id."""
+    """The member's peer id, or the end of it that a model card shows."""
     name: Annotated[str, Meta(max_length=32)]
     """Its display name."""
     tokens: Tokens
@@ -76,7 +76,7 @@ class EarlierMember(Section, frozen=True):
 
 class EarlierSpec(Section, frozen=True):
     """The training behind the weights in `start`, for the model card and for the rate of the next continuation.
-    `gossamer train continue` writes it, and training does not depend on it.
+    `gossamer train continue` writes it, as does a plan for an export. Training does not depend on it.
     """
 
     tokens: Tokens
@@ -95,3 +95,5 @@ class EarlierSpec(Section, frozen=True):
     """All earlier runs with differential privacy, oldest first. Omitted if there are none."""
     conversations: Literal[True] | UnsetType = UNSET
     """An earlier run has taught the model its chat template."""
+    exported: Literal[True] | UnsetType = UNSET
+    """The run starts from an export of the last of `runs`, and does not continue its schedule."""

@@ -21,6 +21,7 @@ from gossamer.common import cbor
 from gossamer.common.errors import Fix, GossamerError, MalformedMessage
 from gossamer.common.schema_errors import explain, with_default_kinds
 from gossamer.common.user_text import UnreadableText, decode_text, parse_toml
+from gossamer.training.spec.card import CardSpec
 from gossamer.training.spec.earlier import EarlierSpec
 from gossamer.training.spec.models import (
     ONE_BYTE_RANK_MAX,
@@ -149,7 +150,9 @@ class RunSpec(Section, frozen=True, dict=True):
     and `outer`, which must then be omitted.
     """
     earlier: EarlierSpec | UnsetType = UNSET
-    """Only a continued run has this section."""
+    """Only a run that continues another, or starts from an export, has this section."""
+    card: CardSpec | UnsetType = UNSET
+    """What the model card says about the data."""
 
     is_closed: ClassVar[bool] = False
     """True for a stored run of an earlier recipe, which can only be read (``node.migrate``)."""
@@ -320,6 +323,15 @@ class RunSpec(Section, frozen=True, dict=True):
         return 0.0 if isinstance(self.data, NpzDataSpec) else self.data.replay or 0.0
 
     @property
+    def measured_run(self) -> str | UnsetType:
+        """The earlier run whose held-out text the result covers."""
+        return UNSET if isinstance(self.data, NpzDataSpec) else self.data.measure_earlier
+
+    @property
+    def measures_general_text(self) -> bool:
+        return self.measures_forgetting or bool(self.measured_run)
+
+    @property
     def shared_sources(self) -> list[tuple[SharedDataSpec, float]]:
         """All data that the run brings, each source with its share of the tokens."""
         mixed = [(each, each.share) for each in self.mixed_sources]
@@ -367,10 +379,9 @@ class RunSpec(Section, frozen=True, dict=True):
         if self.replay_share and (self.privacy or self.one_byte or not self.lora):
             raise ValueError("data.replay needs adapters, and no [privacy] or [one_byte] section: remove it")
         is_pretrained = isinstance(self.model, HuggingFaceSpec) and not self.is_from_scratch
-        if self.measures_forgetting and (self.one_byte or not is_pretrained):
-            raise ValueError(
-                "data.measure_forgetting needs a pretrained model, and no [one_byte] section: remove it"
-            )
+        if self.measures_general_text and (self.one_byte or not is_pretrained):
+            key = "measure_forgetting" if self.measures_forgetting else "measure_earlier"
+            raise ValueError(f"data.{key} needs a pretrained model, and no [one_byte] section: remove it")
 
     def _check_stewards(self) -> None:
         if not self.stewards:

@@ -73,6 +73,10 @@ class _TextSpec(Section, frozen=True, kw_only=True, tag_field="source"):
         UNSET
     )
     """The result shows the model's answers to these questions, before and after the run. They are never trained."""
+    measure_earlier: RunId | UnsetType = UNSET
+    """The id of an earlier run on plain text. The result also shows the loss on general text and, on the members of
+    that run, on its held-out text.
+    """
     pairs: SentencePairsSpec | UnsetType = UNSET
     """Sentence pairs for the result. They need a Hugging Face model."""
 

@@ -1,4 +1,4 @@
-"""Tokenizes the sample of general text, which is model-written and in English, to measure what a model forgets.
+"""Tokenizes passages, by default the model-written sample of general English text, to measure what a model forgets.
 
 A passage begins with the tokenizer's start tokens, as any text does. It has no end token, because the loss of that
 token would only show how long the model expects a document to be.
@@ -6,7 +6,7 @@ token would only show how long the model expects a document to be.
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 
 import numpy as np
 
@@ -21,17 +21,20 @@ from gossamer.training.tokens.tokenization import ModelEncoder
 class GeneralTokens:
     """Each passage has its own sequence, or several consecutive ones if it is longer than the context."""
 
-    def __init__(self, encoder: ModelEncoder, context: int) -> None:
-        texts = [Text(passage, ends=False) for passage in general_passages()]
-        passages = [with_repeated_start(each, context) for each in encoder.encode(texts)]
-        length = min(context, max(each.length for each in passages))
-        parts = [_sequences_of(each, length) for each in passages]
+    def __init__(self, encoder: ModelEncoder, context: int, texts: Sequence[str] | None = None) -> None:
+        self.texts = general_passages() if texts is None else texts
+        encoded = encoder.encode([Text(text, ends=False) for text in self.texts])
+        passages = [with_repeated_start(each, context) for each in encoded]
+        length = min(context, max((each.length for each in passages), default=0))
+        parts = [_sequences_of(each, length) for each in passages if len(each.tokens) > 1]
         self.sequence_counts = [len(part.tokens) for part in parts]
         """The number of sequences of each passage."""
-        self._sequences = PackedSequences(*map(np.concatenate, zip(*parts, strict=True)))
+        self._parts = parts
 
     def batches(self, rows: int) -> Iterator[PackedSequences]:
-        tokens, positions, targets = self._sequences
+        if not self._parts:
+            return
+        tokens, positions, targets = map(np.concatenate, zip(*self._parts, strict=True))
         for start in range(0, len(tokens), rows):
             part = slice(start, start + rows)
             yield PackedSequences(tokens[part], positions[part], targets[part])

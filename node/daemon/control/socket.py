@@ -32,7 +32,7 @@ from gossamer.common.limits import Limits
 from gossamer.common.system import files
 from gossamer.gossip.membership.messages import FINISH_IN_S_MAX
 from gossamer.node.daemon.control.endpoints import Endpoint, endpoint_at
-from gossamer.node.model.chat_request import Chat
+from gossamer.node.model.chat_request import Chat, Sample
 from gossamer.node.model.export_request import Export
 from gossamer.node.params import Params
 
@@ -138,20 +138,6 @@ class Score(Params, frozen=True):
     path: str
     which: Literal["anchor", "live", "best", "base"] | None = None
     context: Annotated[int, Meta(ge=8)] | None = None
-
-
-class Sample(Params, frozen=True, omit_defaults=True):
-    """``sample`` -> {text, cpu_s, question}: generate up to ``count`` bytes, and report the CPU time used.
-
-    In a run on conversations, ``text`` answers ``question``, which is ``prompt`` or a default. In other runs, or
-    with ``raw``, it continues ``prompt`` and ``question`` is None.
-    """
-
-    prompt: str = ""
-    count: Annotated[int, Meta(ge=1, le=65536)] = 400
-    temperature: Annotated[float, Meta(ge=0, le=10)] = 0.8
-    which: Literal["anchor", "live", "best"] = "live"
-    raw: bool = False
 
 
 EXPIRES_S_MAX = 100 * 365 * 86400

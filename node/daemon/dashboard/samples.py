@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any, NamedTuple
 
-from gossamer.node.daemon.control.socket import Sample
+from gossamer.node.model.chat_request import Sample
 from gossamer.training.spec.models import CustomSpec, MlpSpec
 from gossamer.training.spec.run_spec import RunSpec
 from gossamer.training.spec.sections import StdlibDataSpec

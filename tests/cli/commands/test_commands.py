@@ -18,8 +18,9 @@ from gossamer.cli.commands import control
 from gossamer.cli.exit_codes import ExitCode
 from gossamer.cli.main import _command_target, main
 from gossamer.common.errors import GossamerError
-from gossamer.node.daemon.control.socket import Evaluate, HandOver, MakeInvite, Sample, Stop
+from gossamer.node.daemon.control.socket import Evaluate, HandOver, MakeInvite, Stop
 from gossamer.node.home.folder import Home
+from gossamer.node.model.chat_request import Sample
 from gossamer.node.model.export_request import Export
 from gossamer.node.status import WeightsDownload
 from tests.cli.fake_node import MERGE, PEERS, FakeNode, status_of

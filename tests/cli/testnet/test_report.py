@@ -39,8 +39,9 @@ from gossamer.cli.testnet.report import (
 )
 from gossamer.cli.testnet.supervisor import best_sample, sample_requests
 from gossamer.common.errors import GossamerError
-from gossamer.node.daemon.control.socket import NoDaemon, Sample
+from gossamer.node.daemon.control.socket import NoDaemon
 from gossamer.node.home.folder import Home
+from gossamer.node.model.chat_request import Sample
 from gossamer.node.status import NodeStatus
 from gossamer.training.spec.models import HuggingFaceSpec
 from gossamer.training.spec.run_spec import RunSpec, spec_as_toml

@@ -13,7 +13,7 @@ from gossamer.common.formatting import format_bytes
 from gossamer.node.downloads.hub_data import HubDataError, HubName, local_data
 from gossamer.node.planning.data_files import inspect_data
 from gossamer.training.data.batches.corpus import Corpus
-from tests.node.downloads.dataset_hub import COMMIT, open_dataset_hub, records
+from tests.node.downloads.dataset_hub import COMMIT, REPOSITORIES, open_dataset_hub, records
 
 
 @pytest.fixture
@@ -70,9 +70,9 @@ def test_a_data_set_that_does_not_fit_is_not_downloaded(hub, monkeypatch):
         ("hf:acme/down", "cannot download", "not responding", "try again"),
         ("acme/busy", "cannot download", "limiting your requests", "hf auth login"),
         ("acme/gated", "cannot download", "accept its terms", "hf auth login"),
-        ("acme/script", "cannot download", "never run", "@refs/convert/parquet"),
-        ("acme/regions", "cannot download", "'north', 'south'", "acme/regions:CONFIG"),
-        ("acme/regions:west", "cannot download", "'north', 'south'", "acme/regions:CONFIG"),
+        ("acme/script", "cannot download", "never run", "hf download acme/script"),
+        ("acme/regions", "several configs", "north, south", "acme/regions:north"),
+        ("acme/regions:sud", "no config sud", "south, north", "acme/regions:south"),
         ("acme/regions:south", "no single training split", "a, b", "acme/regions:south:a"),
         ("acme/chats::dev", "no split dev", "train, validation, test", "acme/chats::train"),
     ],
@@ -92,3 +92,20 @@ def test_mistyped_path_is_not_looked_up(tmp_path, monkeypatch, path):
     monkeypatch.chdir(tmp_path)
     Path("here").mkdir()
     assert HubName.of(Path(path)) is None
+
+
+def test_a_script_with_a_parquet_copy_names_the_copy(hub, monkeypatch):
+    monkeypatch.setitem(REPOSITORIES, "acme/script", REPOSITORIES["acme/script"] | {"ga/train/0.parquet": ""})
+    with pytest.raises(HubDataError) as raised:
+        local_data(Path("acme/script:ga"))
+    assert raised.value.fix.endswith("acme/script@refs/convert/parquet:ga")
+
+
+def test_a_mistyped_config_lists_the_closest_of_many(hub, monkeypatch):
+    names = [*(f"a{number}_Latn" for number in range(100)), "cym_Latn"]
+    card = "".join(f"- {{config_name: {name}, data_files: a.jsonl}}\n" for name in names)
+    files = {"README.md": f"---\nconfigs:\n{card}---\n", "a.jsonl": records("a")}
+    monkeypatch.setitem(REPOSITORIES, "acme/web", files)
+    with pytest.raises(HubDataError) as raised:
+        local_data(Path("acme/web:cym"))
+    assert raised.value.why.startswith("of its 101 configs, the closest are cym_Latn, ")

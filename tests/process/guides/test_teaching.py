@@ -115,3 +115,4 @@ def test_conversations_can_follow_with_the_same_rows():
     output("train", "continue", "more.toml", "--data", "chats.jsonl", "--steps", "20", "--home", "bo")
     taught, tuned = load_run_spec(Path("welsh.toml")), load_run_spec(Path("more.toml"))
     assert (tuned.lora.train_rows, tuned.measures_forgetting) == (taught.lora.train_rows, False)
+    assert tuned.measured_run == tuned.earlier.runs[-1].id

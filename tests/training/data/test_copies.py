@@ -117,6 +117,12 @@ def test_data_that_is_too_large_to_compare_says_so(tmp_path, monkeypatch):
     assert "only whole files are compared" in dict(facts.rows())["copies"]
 
 
+def test_long_records_are_compared_without_unpacking_their_file(tmp_path, monkeypatch):
+    monkeypatch.setattr(documents, "unpack", None)
+    lines = (json.dumps({"text": page(number % 3, sentences=1200)}) + "\n" for number in range(5))
+    assert facts_of(write(tmp_path, {"a.jsonl": "".join(lines).encode()}), "jsonl").identical_texts == 2
+
+
 def test_a_node_reads_large_data_whole_only_once(tmp_path, monkeypatch):
     data = write(tmp_path / "data", {"a.jsonl": encoded([*range(500)] * 2)})
     first = Member(tmp_path / "home", data)

@@ -46,6 +46,8 @@ class DataLocation:
     """The further sources of a mixture."""
     privacy: PrivacyAccount | None = None
     """Training with differential privacy needs this."""
+    earlier_text: tuple[str, ...] = ()
+    """Passages that an earlier run held out."""
     pairs: Path | None = None
     """The home's copy of the run's sentence pairs, which are only scored."""
 

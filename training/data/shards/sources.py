@@ -23,6 +23,7 @@ from gossamer.training.data.files.remote import RemoteData
 from gossamer.training.data.files.text_files import DataFile, TextFiles, unreadable
 from gossamer.training.data.loading.user_data import UserData
 from gossamer.training.data.parsing.structured_files import (
+    EXAMPLE_CHARACTERS_MAX,
     JSON_FORMATS,
     file_format,
     format_of,
@@ -70,7 +71,7 @@ def local_sources(data: UserData, report: ReadReport) -> list[SourceFile]:
             split=split,
             name=file.name,
             format=format_,
-            access=access_of(file.path, format_),
+            access="lines" if _begins_with_long_record(file, format_) else access_of(file.path, format_),
             size=file.size,
             used=(0, file.size),
             fingerprint=(fingerprint := file_fingerprint(file, total)),
@@ -121,6 +122,15 @@ def access_of(path: Path, format_: str) -> Access:
         if is_utf8 and has_lines and not head.startswith(COMPRESSION_MAGIC):
             return "lines"
     return "whole"
+
+
+def _begins_with_long_record(file: DataFile, format_: str) -> bool:
+    """A book may be the first of several JSON lines, and end far beyond the first bytes."""
+    if format_ in (".jsonl", ".ndjson") and not file.encoding:
+        with suppress(OSError, UnicodeDecodeError), file.path.open("rb") as stream:
+            line = stream.readline(EXAMPLE_CHARACTERS_MAX) if stream.peek().startswith(b'{"') else b""
+            return BLOCK_BYTES < len(line) < file.size and line.decode().endswith(("}\n", "}\r\n"))
+    return False
 
 
 def is_mostly_lost(text: str) -> bool:

@@ -82,17 +82,22 @@ class TokenPassages:
         """Return the passages of documents that were tokenized for training, of which a run keeps no text."""
         texts, answers = [], []
         for document in documents:
-            tokens, mask = document.tokens, document.loss_mask
-            prompt = tokens[~mask][0 if self._start else 1 :]
-            if set(prompt.tolist()) <= set(self._start):
-                ids = (tokens[mask] if self._start else tokens).tolist()
-                ids = ids[:-1] if ids[-1] in self._encoder.end_of_text() else ids
-                texts.append(self._tokenizer.decode(ids, skip_special_tokens=False))
+            if (text := self.text_of(document)) is not None:
+                texts.append(text)
             else:
-                spans = np.split(tokens, np.flatnonzero(np.diff(mask)) + 1)[1::2]
+                spans = np.split(document.tokens, np.flatnonzero(np.diff(document.loss_mask)) + 1)[1::2]
                 size = _answer_bytes(self._tokenizer.decode(span.tolist()) for span in spans)
                 answers.append(Passage((document,), [size]))
         return [*self.texts(texts), *answers]
+
+    def text_of(self, document: TokenizedDocument) -> str | None:
+        """Return None unless ``document`` is plain text."""
+        tokens, mask = document.tokens, document.loss_mask
+        if not set(tokens[~mask][0 if self._start else 1 :].tolist()) <= set(self._start):
+            return None
+        ids = (tokens[mask] if self._start else tokens).tolist()
+        ids = ids[:-1] if ids[-1] in self._encoder.end_of_text() else ids
+        return str(self._tokenizer.decode(ids, skip_special_tokens=False))
 
 
 class BytePassages:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import itertools
 import math
 import re
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import closing, nullcontext
 from dataclasses import dataclass
 from pathlib import Path
@@ -62,6 +62,7 @@ def write_gguf(
     *,
     name: str,
     run: str,
+    languages: Sequence[str] = (),
     dtype: torch.dtype | None = None,
     quantize: Quantization | None = None,
     rounded: bool = False,
@@ -90,6 +91,7 @@ def write_gguf(
         quantize=quantize,
         name=name,
         base=base,
+        languages=languages,
         license=License.of(task.files()),
     )
 
@@ -135,11 +137,13 @@ class _Conversion:
         quantize: Quantization | None,
         name: str,
         base: str | None,
+        languages: Sequence[str],
         license: License,
     ) -> WrittenGguf:
         """Write ``out`` from a checkpoint's ``tensors``, and its Modelfile. ``base`` is the base model's Hub name."""
         writer = self._writer
         self._describe_origin(writer, name, base, license)
+        writer.add_languages(languages)
         self._describe_tokenizer(writer)
         _describe_sampling(writer, self._sampling)
         converted = (part for item in tensors for part in self._architecture.convert(*item))

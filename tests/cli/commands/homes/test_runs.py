@@ -129,7 +129,7 @@ def test_run_takes_a_name_or_a_printed_id(gossamer, monkeypatch, text):
     assert started == [run_id(NOTES)]
 
 
-@pytest.mark.parametrize("command", ["status", "sample", "invite", "log show", "log verify"])
+@pytest.mark.parametrize("command", ["status", "invite", "log show", "log verify"])
 def test_a_node_does_not_answer_for_another_run(gossamer, home, command):
     with fake_node.running(home) as running:
         refused = gossamer(*command.split(), "--run", "notes")

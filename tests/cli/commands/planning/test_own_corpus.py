@@ -199,3 +199,9 @@ def test_more_training_reads_on_at_a_rate_for_its_length(ok, train):
     shown = ok("train", "continue", "other.toml", "--data", "other.txt", "--learning-rate", "0.03")
     assert "a peak of 0.03;" in shown
     assert "unread data first" in shown
+
+
+@pytest.mark.parametrize(("end", "is_escaped"), [("", True), ("\nline", False)])
+def test_the_plan_warns_of_line_breaks_that_are_escaped_twice(gossamer, end, is_escaped):
+    write_records(f"file {number}\\nline {number}{end}" for number in range(200))
+    assert ("instead of line breaks" in warnings_of(gossamer)) == is_escaped

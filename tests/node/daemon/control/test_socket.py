@@ -16,13 +16,13 @@ from gossamer.common.limits import Limits
 from gossamer.node.daemon.control.socket import (
     ControlError,
     NoDaemon,
-    Sample,
     SendPart,
     Stop,
     Streamed,
     ask,
     serve_control,
 )
+from gossamer.node.model.chat_request import Sample
 from gossamer.node.status import MergeReport
 
 LIMITS = Limits(control_line_bytes_max=4096, control_clients_max=2, stream_timeout_s=0.2)

@@ -9,7 +9,7 @@ import pytest
 
 from gossamer.cli.testnet.dashboard import SwarmDashboard
 from gossamer.cli.testnet.folder import LaunchPlan
-from gossamer.node.daemon.control.socket import Sample
+from gossamer.node.model.chat_request import Sample
 from gossamer.node.params import Params
 from gossamer.training.spec.run_spec import RunSpec
 from tests.cli.fake_node import status_of

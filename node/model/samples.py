@@ -1,0 +1,67 @@
+"""Answers ``sample`` when no node holds the model. A stopped run gives the text that its node would."""
+
+from __future__ import annotations
+
+import time
+from contextlib import closing
+from pathlib import Path
+from typing import Any
+
+from gossamer.common.out_of_memory import explain_out_of_memory
+from gossamer.node.base.base import build_builtin_model
+from gossamer.node.home.config import NodeConfig
+from gossamer.node.home.folder import Home
+from gossamer.node.model.chat_models import LoadedModel, load_last_result, load_named
+from gossamer.node.model.chat_request import Sample
+from gossamer.node.model.last_result import stored_initial_weights
+from gossamer.node.model.stored_weights import stored_weights
+from gossamer.node.runs.past_runs import PastRun
+from gossamer.node.runs.stored_run import StoredRun
+from gossamer.node.runs.trained_data import read_trained_data
+from gossamer.p2p.identity.keys import Identity
+from gossamer.training.inner.tasks import byte_continuer, cannot_generate
+from gossamer.training.layout import ParameterLayout
+from gossamer.training.spec.models import GptSpec, HuggingFaceSpec
+from gossamer.training.tokens.continuation import Continuer
+
+
+def sample_named(name: str, base: Path | None, config: NodeConfig, request: Sample) -> dict[str, Any]:
+    """Raises GossamerError."""
+    with closing(load_named(name, base, config, must_chat=False)) as model:
+        return _sample(model, request, model.format.context(None), 0, chats=model.format.knows_conversations)
+
+
+async def sample_stored(home: Home, run: PastRun, config: NodeConfig, request: Sample) -> dict[str, Any]:
+    """The caller must hold the home's lock. Raises GossamerError."""
+    spec, stored = run.spec, await StoredRun.open(home, run)
+    if isinstance(spec.model, HuggingFaceSpec):
+        chats = (await read_trained_data(stored.disk)).is_chat_run(spec)
+        with closing(await load_last_result(home, run, request.which, config, must_chat=False)) as loaded:
+            return _sample(loaded, request, spec.model.context, spec.seed, chats=chats)
+    if not isinstance(spec.model, GptSpec):
+        raise cannot_generate()
+    layout = ParameterLayout.of(model := build_builtin_model(spec), spec.exchange.fragments)
+    if request.which == "base":
+        weights = await stored_initial_weights(
+            home, run, None, layout, Identity.load(home.identity_file).peer
+        )
+    else:
+        weights = layout.views((await stored_weights(stored, layout, request.which))[0])
+    continuer, began_s = byte_continuer(model, weights, spec.model.context, spec.seed), time.process_time()
+    text = continuer.bytes_after(request.prompt.encode(), request.count, request.temperature)
+    return {"text": text.decode(errors="replace"), "cpu_s": time.process_time() - began_s, "question": None}
+
+
+def _sample(model: LoadedModel, request: Sample, context: int, seed: int, *, chats: bool) -> dict[str, Any]:
+    began_s, question = time.process_time(), request.question(chats=chats)
+    if question is None:
+        continuer, start = Continuer(model.decoder.next_logits, context, seed), model.format.start_tokens
+        with explain_out_of_memory("running the model", remedy="ask for less text: --count 100"):
+            data = continuer.text_after(
+                request.prompt, request.count, request.temperature, model.format.tokenizer, start
+            )
+        text = data.decode(errors="replace")
+    else:
+        answer = model.answer(request.as_chat(question, seed), lambda _: None).text
+        text = answer.encode()[: request.count].decode(errors="ignore")
+    return {"text": text, "cpu_s": time.process_time() - began_s, "question": question}
