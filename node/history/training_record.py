@@ -91,6 +91,7 @@ def _with_earlier(rows: dict[str, MemberRow], tokens: int, earlier: EarlierSpec)
         row = merged.get(shown_id(member.peer), MemberRow(label=label, tokens=None, merges=0, share=0.0))
         merged[shown_id(member.peer)] = replace(
             row,
+            label=label if row.label == shown_id(member.peer) else row.label,  # It has no name in this run.
             tokens=(row.tokens or 0) + member.tokens or row.tokens,
             merges=row.merges + member.merges,
             share=row.share + member.tokens / total,

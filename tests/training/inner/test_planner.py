@@ -314,7 +314,7 @@ def test_a_home_that_moves_to_a_cpu_with_bf16_keeps_its_precision():
 
 def test_qwen3_5_gets_4_bits_only_if_16_would_be_streamed_from_disk():
     text = {"model_type": "qwen3_5_text", "architectures": ["Qwen3_5ForCausalLM"]}
-    work, small = workload_for(text, spec_of(context=1024, batch=8)), replace(card(16), host_memory=64 * GIB)
+    work, small = workload_for(text, spec_of(context=1024, batch=8)), card(16, fast_4bit=True)
     assert plan(small, replace(work, is_harmed_by_4_bits=False)).base_dtype == "nf4"
     assert (plan(small, work).base_dtype, plan(small, work).stream_from) == ("bf16", "ram")
     assert plan(replace(small, host_memory=2 * GIB), work).base_dtype == "nf4"
