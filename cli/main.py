@@ -34,7 +34,6 @@ from gossamer.cli.commands import (
     node,
     pause,
     runs,
-    sample,
     sample_data,
     swarms,
     top,
@@ -68,7 +67,7 @@ _PANELS: dict[str, dict[str, Any]] = {
         "chat": chat.chat,
         "export": export.export,
         "eval": evaluate.evaluate,
-        "sample": sample.sample,
+        "sample": chat.sample,
     },
     "Try a swarm on this machine": {"testnet": testnet_app, "sim": sim_app},
     "Watch and control a node": {

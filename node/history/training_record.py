@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import heapq
+from collections.abc import Iterable
 from dataclasses import replace
 
 from gossamer.gossip.presence.names import member_label, shown_id, trusted_name
@@ -23,7 +24,7 @@ def training_record(
     contributions, tally = history.contributions(height), history.counter.current
     members = [] if contributions is None else contributions.members
     rows = {
-        shown_id(m.peer): MemberRow(
+        m.peer: MemberRow(
             label=label(m.peer),
             tokens=m.tokens,
             merges=m.merges,
@@ -72,14 +73,20 @@ def summed(members: list[EarlierMember]) -> tuple[EarlierMember, ...]:
     """Return one entry for each of the members that have trained the most."""
     by_peer: dict[str, EarlierMember] = {}
     for member in members:
-        known = by_peer.get(key := shown_id(member.peer), EarlierMember(key, "", 0, 0))
-        by_peer[key] = EarlierMember(
-            peer=member.peer,
+        peer = _whole_id(member.peer, (each.peer for each in members))
+        known = by_peer.get(peer, EarlierMember(peer, "", 0, 0))
+        by_peer[peer] = EarlierMember(
+            peer=peer,
             name=member.name or known.name,
             tokens=known.tokens + member.tokens,
             merges=known.merges + member.merges,
         )
     return tuple(heapq.nlargest(MEMBERS_MAX, by_peer.values(), key=lambda member: member.tokens))
+
+
+def _whole_id(peer: str, known: Iterable[str]) -> str:
+    """An export's history has only the end of each id."""
+    return next((each for each in known if each != peer and shown_id(each) == peer), peer)
 
 
 def _with_earlier(rows: dict[str, MemberRow], tokens: int, earlier: EarlierSpec) -> list[MemberRow]:
@@ -88,8 +95,10 @@ def _with_earlier(rows: dict[str, MemberRow], tokens: int, earlier: EarlierSpec)
     merged = {peer: replace(row, share=row.share * tokens / total) for peer, row in rows.items()}
     for member in earlier.members:
         label = member_label(member.peer, trusted_name(member.name))
-        row = merged.get(shown_id(member.peer), MemberRow(label=label, tokens=None, merges=0, share=0.0))
-        merged[shown_id(member.peer)] = replace(
+        row = merged.get(
+            peer := _whole_id(member.peer, rows), MemberRow(label=label, tokens=None, merges=0, share=0.0)
+        )
+        merged[peer] = replace(
             row,
             label=label if row.label == shown_id(member.peer) else row.label,  # It has no name in this run.
             tokens=(row.tokens or 0) + member.tokens or row.tokens,

@@ -32,6 +32,13 @@ def shrink_shards(monkeypatch):
     monkeypatch.setattr(layout, "TEXT_PIECE_BYTES", 1200)
 
 
+def write(folder, files):
+    for name, data in files.items():
+        (folder / name).parent.mkdir(parents=True, exist_ok=True)
+        (folder / name).write_bytes(data)
+    return folder
+
+
 def encoded(numbers, suffix=".jsonl"):
     rows = [{"text": f"<{number}> é{'x' * (number * 7 % 31)}"} for number in numbers]
     if suffix.endswith(".gz"):

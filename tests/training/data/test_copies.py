@@ -17,8 +17,7 @@ from gossamer.training.data.read_report import ReadReport
 from gossamer.training.data.shards import documents, repeats
 from gossamer.training.data.splits.held_out import Split
 from tests.node.shared_data.written import write_records
-from tests.training.data.test_published_corpora import write
-from tests.training.sharded_data import Member, encoded, shrink_shards
+from tests.training.sharded_data import Member, encoded, shrink_shards, write
 
 SCRIPTS = {
     "Chinese": ([chr(0x4E00 + number) for number in range(2000)], "", "。"),

@@ -21,6 +21,7 @@ from gossamer.training.data.read_report import ReadReport
 from gossamer.training.data.splits.held_out import Split
 from tests.node.shared_data.written import write_records
 from tests.training.both_readers import read_both_ways
+from tests.training.sharded_data import write
 
 TEXTS = [f"Việt Nam {number}\n" for number in range(20)]
 ROWS = [{"id": "1", "text": text} for text in TEXTS]
@@ -36,13 +37,6 @@ def parquet(rows):
     out = io.BytesIO()
     pyarrow.parquet.write_table(pyarrow.Table.from_pylist(rows), out)
     return out.getvalue()
-
-
-def write(folder, files):
-    for name, data in files.items():
-        (folder / name).parent.mkdir(parents=True, exist_ok=True)
-        (folder / name).write_bytes(data)
-    return folder
 
 
 def learned(folder, source=None, **options):
