@@ -67,7 +67,8 @@ def with_stored_held_out(location: DataLocation, spec: RunSpec, run_folder: Path
     """Raises GossamerError if the data is needed and cannot be read."""
     if spec.privacy or not isinstance(spec.data, TextDataSpec | JsonlDataSpec):
         return location
-    sections = [section for section, _ in spec.shared_sources] or [None]
+    sections: list[SharedDataSpec | None] = [section for section, _ in spec.shared_sources]
+    sections = sections or [None]
 
     def kept(number: int, source: Source, location: DataLocation) -> DataLocation:
         if location.notes is None:

@@ -35,7 +35,6 @@ from gossamer.training.data.shards.sources import (
 )
 from gossamer.training.data.shards.store import ShardStore
 from gossamer.training.data.shards.unpacking import UnpackingNotes, row_group_bytes, unpack
-from gossamer.training.spec.shared_data import SOURCES_MAX
 
 TOKENIZED_WHOLE_BYTES_MAX = 4 << 20
 """Data up to this size is tokenized before the first step."""
@@ -48,6 +47,7 @@ COMPARED_BYTES_MAX = 4 << 30
 """Up to this size, all files are read before the first step, to find repeated texts."""
 ANSWERS_PROBED = 100
 """A file that begins with this many conversations or pairs is not searched for texts."""
+REMEMBERED_SOURCES = 8
 DOWNLOADS_AT_ONCE = 8
 DOWNLOADING = "downloading data"
 FOLDER = "shards"
@@ -159,7 +159,7 @@ class Shards:
             path.write_bytes(encode_note(_found_repeats.get(name) or find_repeats(fragments, path.parent)))
 
         self.repeats = _found_repeats[name] = self._store.note(name, write, Repeats)
-        if len(_found_repeats) > SOURCES_MAX:
+        if len(_found_repeats) > REMEMBERED_SOURCES:
             del _found_repeats[next(iter(_found_repeats))]
 
     def _fragments(self, extent: Extent, progress: ReadProgress) -> Iterator[Fragment]:

@@ -73,7 +73,7 @@ class Passage(NamedTuple):
         """Return what may be trained if the texts with these ``hashes`` may not. It keeps the key."""
         if (rest := without(self.document, hashes)) is self.document:
             return self
-        return rest and self._replace(document=rest, text=document_bytes(rest))
+        return self._replace(document=rest, text=document_bytes(rest)) if rest else None
 
 
 class PassageTable:

@@ -76,8 +76,8 @@ def without(document: Document, hashes: Set[int]) -> Document | None:
     found, spans = _excerpts(data := document.text.encode())
     if hashes.isdisjoint(found):
         return document
-    shared = sorted(span for key, span in zip(found, spans, strict=True) if key in hashes)
-    text = b"".join(_around(data, shared)).decode(errors="ignore")
+    copied = sorted(span for key, span in zip(found, spans, strict=True) if key in hashes)
+    text = b"".join(_around(data, copied)).decode(errors="ignore")
     return Text(text, document.ends) if text.strip() else None
 
 
