@@ -11,7 +11,15 @@
 #define INLINE static inline __attribute__((always_inline))
 #define EACH(i, count) for (int i = 0; i < (count); i++)
 
-typedef float Vector __attribute__((vector_size(64), aligned(4), may_alias));
+/* A block of sums has to fit the CPU's registers. Wider vectors would make a step twenty times as slow. */
+#ifdef __AVX512F__
+enum { LANES = 16, ROWS = 8 };
+#elif defined __AVX__
+enum { LANES = 8, ROWS = 4 };
+#else
+enum { LANES = 4, ROWS = 4 };
+#endif
+typedef float Vector __attribute__((vector_size(4 * LANES), aligned(4), may_alias));
 
 /* Where each tensor starts in the flat weights. */
 typedef struct {
@@ -40,14 +48,14 @@ static float transposed[TOTAL], gradient[TOTAL], cosine[T][E / 2], sine[T][E / 2
 /* c[rows, columns] += a * b. The element (i, k) of a is at a[i * a_row + k * a_step]. */
 INLINE void add_product(float *c, int c_row, const float *a, int a_row, int a_step, const float *b, int b_row,
                         int rows, int columns, int depth) {
-    const int vectors = columns % 32 ? 1 : 2;
-    for (int i = 0; i < rows; i += 8)
-        for (int j = 0; j < columns; j += 16 * vectors) {
-            Vector sums[8][2];
-            EACH(r, 8) EACH(v, vectors) sums[r][v] = *(Vector *)(c + (i + r) * c_row + j + 16 * v);
-            EACH(k, depth) EACH(r, 8) EACH(v, vectors)
-                sums[r][v] += a[(i + r) * a_row + k * a_step] * *(const Vector *)(b + k * b_row + j + 16 * v);
-            EACH(r, 8) EACH(v, vectors) *(Vector *)(c + (i + r) * c_row + j + 16 * v) = sums[r][v];
+    const int vectors = columns % (2 * LANES) ? 1 : 2;
+    for (int i = 0; i < rows; i += ROWS)
+        for (int j = 0; j < columns; j += LANES * vectors) {
+            Vector sums[ROWS][2];
+            EACH(r, ROWS) EACH(v, vectors) sums[r][v] = *(Vector *)(c + (i + r) * c_row + j + LANES * v);
+            EACH(k, depth) EACH(r, ROWS) EACH(v, vectors)
+                sums[r][v] += a[(i + r) * a_row + k * a_step] * *(const Vector *)(b + k * b_row + j + LANES * v);
+            EACH(r, ROWS) EACH(v, vectors) *(Vector *)(c + (i + r) * c_row + j + LANES * v) = sums[r][v];
         }
 }
 
