@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import argparse
 import math
+import re
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
@@ -142,7 +143,8 @@ def swarm_outcome(members: int, spec: RunSpec, file: Path, description: str) -> 
 
 
 def trial_key(*conditions: object) -> str:
-    return blake3(repr(conditions).encode()).hexdigest()
+    """Keys that a spec does not set are left out, so that a new one keeps the stored results valid."""
+    return blake3(re.sub(r", \w+=UNSET", "", repr(conditions)).encode()).hexdigest()
 
 
 def main(argv: Sequence[str] | None = None) -> None:

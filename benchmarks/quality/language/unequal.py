@@ -3,7 +3,7 @@
     python -m benchmarks.quality.language.unequal [--slow 2 6] [--length X] [--seed N]
 
 The stages are those of ``benchmarks.quality.language.swarms``. The same search chooses the batch and the rate of the
-single machine and of each swarm, on another seed. Larger steps leave as many steps between two merges.
+single machine and of each swarm, on another seed. A merge waits for a slow card's step, so larger steps stretch the merges' times alike.
 """
 
 from __future__ import annotations
@@ -66,7 +66,7 @@ def _settings(member: Alone) -> list[str]:
 
 def main(argv: Sequence[str] | None = None) -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawTextHelpFormatter)
-    parser.add_argument("--slow", nargs="+", type=int, default=(2, 6), metavar="N")
+    parser.add_argument("--slow", nargs="+", type=int, default=(2,), metavar="N")
     parser.add_argument("--length", type=float, default=0.25, help="a share of the billion tokens")
     parser.add_argument("--seed", type=int, default=11, help="nothing is tuned on 11")
     parser.add_argument("--kept", type=Path, default=KEPT)

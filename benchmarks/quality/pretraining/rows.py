@@ -23,6 +23,7 @@ from gossamer.netsim.run.worth import with_learning_rate
 from gossamer.netsim.world.signer import machine_peer
 from gossamer.netsim.world.world import World
 from gossamer.node.planning.shared_data import with_shared_data
+from gossamer.training.spec.recommended import merge_steps
 from gossamer.training.spec.run_spec import RunSpec, canonical_bytes
 
 CYCLES = Path(__file__).parents[2] / "results" / "cycles.jsonl"
@@ -93,7 +94,11 @@ class Row:
         spec = self.swarm.real_spec()
         if self.times_own_steps:
             spec = with_shared_data(self.spec(0), spec.shared_data)  # The stand-in has data for one epoch.
-        return stored_cycle(self.swarm, spec).stretched(self.batch)
+        if self.batch > 1:  # The same time holds fewer steps, which are longer.
+            steps = spec.train.steps // self.batch
+            every = merge_steps(steps, spec.model_shards)
+            spec = with_overrides(spec, [f"train.steps={steps}", f"exchange.every_steps={every}"])
+        return stored_cycle(self.swarm, spec)
 
     def tuned(self, name: str, file: Path) -> Row:
         """Return the row with the batch and the rate that the single machine's search finds for it."""
@@ -160,7 +165,7 @@ def _at_real_counts(swarm: Swarm) -> Row:
 ROWS = {
     "four": _at_real_counts(_FOUR),
     "sixteen": _at_real_counts(_SIXTEEN),
-    "unequal": replace(_at_real_counts(Swarm((Member(), Member(6), Member(6)))), batch=4, rate=0.5),
+    "unequal": _at_real_counts(Swarm((Member(), Member(6), Member(6)))),
     "public": _at_real_counts(replace(_SIXTEEN, is_public=True)),
     "four-unsharded": _at_real_counts(replace(_FOUR, shards=1)),
     "four-2-bits": _at_real_counts(replace(_FOUR, wire="nf2z")),

@@ -14,6 +14,7 @@ from benchmarks.quality.worth.workloads import HELD_OUT_BYTES, Workload, base_fo
 from gossamer.cli.common import CommandContext
 from gossamer.cli.main import main
 from gossamer.node.planning import fine_tune, length
+from gossamer.node.planning.data_files import DataSummary
 from gossamer.node.planning.step_time import StepTime
 from gossamer.training.spec.run_spec import RunSpec, load_run_spec
 
@@ -33,6 +34,7 @@ def _written_spec(workload: Workload) -> RunSpec:
         tempfile.TemporaryDirectory() as home,
         mock.patch.multiple(fine_tune, assumed_tokens=step_tokens, measured_tokens=step_tokens),
         mock.patch.object(length, "_step", return_value=StepTime(1.0, "cuda", is_timed=False)),
+        mock.patch.object(DataSummary, "is_plain_text", False),  # The text stands for conversations.
         mock.patch.object(CommandContext, "show_log"),
         contextlib.redirect_stdout(io.StringIO()),
     ):

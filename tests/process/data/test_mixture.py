@@ -121,6 +121,7 @@ async def test_three_members_keep_the_shares_across_a_restart(planned, tmp_path)
             ("source 1", 0.8),
             ("acme/lines", 0.2),
             ("source 3", 0),
+            ("general text", 0),
         ]
         assert [each.loss_before for each in sources] == pytest.approx(
             [each.loss_before for each in statuses[0].result.sources]

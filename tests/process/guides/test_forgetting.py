@@ -1,11 +1,9 @@
 """A real node reports its loss on general text after a crash, in its export, and when it has stopped."""
 
 import json
-import tomllib
 from pathlib import Path
 
 import pytest
-import tomli_w
 import trio
 
 from gossamer.cli.main import main
@@ -23,9 +21,6 @@ def plan_run():
         Path(f"{word}.jsonl").write_text("\n".join(lines))
     data = ["--data=file.jsonl", "--data=note.jsonl", "--mix=80,20", "--share-data"]
     assert main(["train", "new", "run.toml", "--home=a", "--model=model", "--full", "--steps=60", *data]) == 0
-    spec = tomllib.loads(Path("run.toml").read_text())
-    spec["data"]["measure_forgetting"] = True
-    Path("run.toml").write_text(tomli_w.dumps(spec))
 
 
 @pytest.mark.system
