@@ -609,8 +609,12 @@ class NodeStatus(msgspec.Struct, frozen=True, kw_only=True):
     parameters: int
     parameters_trained: int | None = None
     """How many parameters are trained, merged and sent; None means all."""
+    chats: bool = False
+    """True if the model has learned a chat template, in this run or before."""
     data: str = ""
     """One-line summary of the training data and of anything that was skipped; may be empty."""
+    shares_data: bool = False
+    """True if all members train on data that the run brings."""
     reading: DataReading | None = None
     """None unless the run sets ``train.sampling``."""
     privacy: PrivacySpent | None = None
@@ -669,6 +673,8 @@ class NodeStatus(msgspec.Struct, frozen=True, kw_only=True):
     """This node's tokens since its start that will never be merged, by reason: rejected, refused, behind, rollback.
     The reason ``branch`` covers the whole run."""
     kept_branches: list[KeptBranch] = []
+    unmerged: dict[str, int] | None = None
+    """Set if the last merge lacks many of this node's steps: about ``steps`` of all ``of``."""
     arrival: WeightsDownload | None = None
     """None unless merged weights are being downloaded."""
     records: ProbeStatus | None = None
@@ -815,13 +821,11 @@ def phase_text(status: NodeStatus) -> str:
     return "measuring the held-out loss" if status.measuring else status.phase
 
 
-def steps_text(step: int, total: int, *, finished: bool = False) -> str:
+def steps_text(step: int, total: int) -> str:
     """Format the step count for users. Steps beyond the planned total are shown separately."""
     if not total:
         return f"step {step:,}"
     text = f"step {min(step, total):,} of {total:,}"
-    if finished and step < total:
-        return f"{text} (the run ended first)"
     return text if step <= total else f"{text} (+{step - total:,} while waiting for others)"
 
 

@@ -7,9 +7,9 @@ from collections.abc import Sequence
 from gossamer.cli.checks.finding import CheckContext, Finding
 from gossamer.cli.checks.software import DISTRIBUTION, installed_version
 from gossamer.cli.unresponsive import explain_unresponsive
-from gossamer.cli.views.status import reach_text
 from gossamer.common.errors import GossamerError
 from gossamer.node.daemon.control.socket import NoDaemon, ask
+from gossamer.node.description.texts import reach_text
 from gossamer.node.status import NodeStatus, steps_text
 
 ANSWER_S_MAX = 10.0

@@ -16,8 +16,9 @@ from gossamer.cli.inputs.durations import parse_duration_s
 from gossamer.cli.inputs.run_ids import check_is_current
 from gossamer.cli.views.status import status_text
 from gossamer.common.errors import GossamerError
-from gossamer.common.formatting import duration, pluralize
+from gossamer.common.formatting import pluralize
 from gossamer.common.system import shell
+from gossamer.node.description.texts import finish_text
 from gossamer.node.status import FinishVotes, MergePreview, MergeReport, NodeStatus
 
 if TYPE_CHECKING:
@@ -128,19 +129,7 @@ def finish(
         raise typer.BadParameter("the limit is a year", param_hint="--in")
     request = Finish(cancel=cancel, in_s=0.0 if now else in_s)
     answer: FinishVotes = common.request("finish", request, result_type=FinishVotes)
-    common.print(answer, _finish_text(answer, " --now" if now else " --in TIME" if in_s else ""))
-
-
-def _finish_text(answer: FinishVotes, option: str) -> str:
-    agreed = f"the run ends within {duration(answer.ends_in_s)}" if answer.ends_in_s else ""
-    if (missing := answer.votes_needed - answer.votes) <= 0:
-        if not agreed:
-            return "the run ends as soon as the members have combined their last steps"
-        return f"{agreed}, once its learning rate has decayed; to end it at once: gossamer finish --now"
-    if answer.by_steward:
-        return "the run continues to its planned end"
-    state = f"{agreed}; to end it sooner" if agreed else "the run continues; to end it"
-    return f"{state}, {pluralize(missing, 'more member')} must run: gossamer finish{option}"
+    common.print(answer, finish_text(answer, " --now" if now else " --in TIME" if in_s else ""))
 
 
 @command(merge_app, "now")
@@ -225,6 +214,8 @@ def stop(
         _hand_over(common)
     else:
         common.request("stop", Stop(now=now))
+        if now:
+            _await_end(common)
         common.print(
             {"stopping": True, "now": now},
             "stopped" if now else "stopping: notifying peers and writing a checkpoint",
@@ -232,6 +223,17 @@ def stop(
     if custom_spec(common.home) is not None:
         outcome = "starts a new node" if now else "continues alone, and its steps are no longer merged"
         common.hint(f"note     a program that is still training in this home {outcome}")
+
+
+def _await_end(common: CommandContext) -> None:
+    """Raise GossamerError unless the process that holds the home exits."""
+    holder = common.home.lock_holder()
+    if holder and holder.isdecimal() and not _wait_for_exit(pid := int(holder), EXIT_S_MAX):
+        raise GossamerError(
+            f"the node (process {pid}) has not exited within {EXIT_S_MAX:g} s",
+            why="it may be waiting for a slow disk or device",
+            fix=[f"kill it: {shell.kill(pid)}", "the next node resumes from the last checkpoint"],
+        )
 
 
 def _hand_over(common: CommandContext) -> None:

@@ -10,6 +10,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, Literal
 
+import msgspec
 import typer
 from rich.markup import escape
 
@@ -24,6 +25,8 @@ from gossamer.common.errors import GossamerError
 from gossamer.common.formatting import format_bytes
 from gossamer.common.system import shell
 from gossamer.common.system.files import allocated_bytes
+from gossamer.node.description.texts import better_merge_text, unmerged_text
+from gossamer.node.status import CurvePoint
 
 if TYPE_CHECKING:
     from torch import Tensor
@@ -217,10 +220,9 @@ def _warn_of_other_weights(
     if missing := answer.get("finished_without"):
         common.warn(f"warning  this node {apart_text(missing)}")
     if better := answer.get("better"):
-        best, latest = better["best"], better["latest"]
+        points = (msgspec.convert(better[each], CurvePoint) for each in ("best", "latest"))
         common.warn(
-            f"warning  an earlier merge is better: the held-out loss was {best['loss']:.4f} at step {best['step']:,},"
-            f" and has risen to {latest['loss']:.4f} at step {latest['step']:,}\n"
+            f"warning  {better_merge_text(*points)}\n"
             f"best     export that merge instead: {_export_command('best', flags, out)}"
         )
     if behind := answer.get("behind"):
@@ -228,8 +230,7 @@ def _warn_of_other_weights(
         if answer.get("kind") == "state_dict" and not is_running:
             merge = "run your program to its end"
         common.warn(
-            f"warning  this is the last merge, which lacks about {behind['steps']:,} of the {behind['of']:,} steps"
-            " that this node has taken\n"
+            f"warning  {unmerged_text(behind)}\n"
             f"newer    this node's own weights: {_export_command('live', flags, out)}\n"
             f"         or merge first, and export again: {merge}"
         )

@@ -8,17 +8,21 @@ from typing import TYPE_CHECKING, Annotated
 
 import msgspec
 import typer
+from msgspec.structs import replace
 from rich.text import Text
 
 from gossamer.cli.common import CommandContext, command
 from gossamer.cli.inputs.confirmation import can_ask, confirm
 from gossamer.cli.inputs.run_ids import find_run
-from gossamer.cli.views.status import one_line, plain_table
+from gossamer.cli.views.status import plain_table
 from gossamer.common.errors import GossamerError
 from gossamer.common.formatting import format_bytes
 from gossamer.common.system import shell
 from gossamer.common.system.files import delete_tree, unlimited_path
+from gossamer.node.description.rows import warning_rows
+from gossamer.node.description.texts import one_line
 from gossamer.node.home.folder import AlreadyRunning, Home
+from gossamer.node.status import EMPTY_STATUS
 from gossamer.training.spec.models import HuggingFaceSpec, ModelSpec, describe_model
 
 if TYPE_CHECKING:
@@ -143,6 +147,10 @@ def describe_stored_run(common: CommandContext, name: str | None) -> None:
         rows = [
             ("run", f"{run.name} ({run.run_id[:16]}), {run.model}"),
             *(result.rows() if result else ()),
+            *(
+                (row.label, row.text)
+                for row in warning_rows(replace(EMPTY_STATUS, contributions=stored.history.contributions()))
+            ),
             ("disk", f"step {_progress(run)}{loss}, {format_bytes(run.bytes)}"),
         ]
         for label, text in rows:

@@ -13,10 +13,10 @@ from msgspec.structs import replace
 from gossamer.cli.common import CommandContext
 from gossamer.cli.inputs.confirmation import confirm
 from gossamer.cli.inputs.swarm_lists import FoundSwarm
-from gossamer.cli.views.status import one_line
 from gossamer.cli.views.swarms import SwarmPreview, preview_text
 from gossamer.common.errors import GossamerError, PeerUnreachable
 from gossamer.common.formatting import format_bytes
+from gossamer.node.description.texts import one_line
 from gossamer.node.estimates.member_needs import Footprint, MemberNeeds
 from gossamer.node.home.config import NodeConfig
 from gossamer.node.home.folder import Home

@@ -13,9 +13,9 @@ from gossamer.cli.commands.swarm_preview import preview_all, preview_swarm
 from gossamer.cli.common import CommandContext, command
 from gossamer.cli.inputs.durations import parse_duration_s
 from gossamer.cli.inputs.swarm_lists import From, collect_adverts, find_listed, find_swarm, read_swarm
-from gossamer.cli.views.status import one_line
 from gossamer.cli.views.swarms import adverts_table, live_table, preview_text
 from gossamer.common.system import shell
+from gossamer.node.description.texts import one_line
 from gossamer.node.home.config_file import load_config
 
 EXPIRES_DEFAULT = "30d"

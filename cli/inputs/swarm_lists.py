@@ -22,10 +22,10 @@ import typer
 from gossamer.cli.common import CommandContext
 from gossamer.cli.inputs.invites import read_invite
 from gossamer.cli.inputs.public_network import disk_for_dht_nodes, find_public_members
-from gossamer.cli.views.status import one_line
 from gossamer.common.errors import AdvertError, MalformedMessage, TransportError
 from gossamer.common.limits import DEFAULT_LIMITS
 from gossamer.common.system import shell
+from gossamer.node.description.texts import one_line
 from gossamer.node.home.config_file import load_config
 from gossamer.node.home.folder import Home
 

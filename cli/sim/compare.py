@@ -17,7 +17,8 @@ from rich.table import Table
 from gossamer.cli.common import CommandContext, path_option
 from gossamer.cli.inputs.data_options import ColumnsOption
 from gossamer.cli.inputs.settings import data_settings
-from gossamer.cli.views.status import duration, plain_table
+from gossamer.cli.views.status import plain_table
+from gossamer.common.formatting import duration
 from gossamer.node.planning.data_files import locate_data
 from gossamer.training.spec.models import HuggingFaceSpec
 from gossamer.training.spec.sections import OneByteSpec

@@ -10,7 +10,7 @@ from typing import Any
 from rich.console import Console
 from rich.progress import BarColumn, Progress, TextColumn, TimeElapsedColumn, TimeRemainingColumn
 
-from gossamer.cli.views.status import duration
+from gossamer.common.formatting import duration
 from gossamer.netsim.results import SeedResult
 from gossamer.netsim.run.campaign import Job
 

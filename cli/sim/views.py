@@ -13,8 +13,8 @@ from rich.text import Text
 
 from gossamer.cli.common import CommandContext
 from gossamer.cli.sim.progress_view import seed_text
-from gossamer.cli.views.status import duration, plain_table
-from gossamer.common.formatting import format_bytes
+from gossamer.cli.views.status import plain_table
+from gossamer.common.formatting import duration, format_bytes
 from gossamer.netsim.experiments import ExperimentVerdict
 from gossamer.netsim.results import METRICS, Event, Sample, SeedResult, encode_line
 from gossamer.netsim.scenario import ExpectSpec, Scenario

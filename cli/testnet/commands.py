@@ -20,11 +20,11 @@ from gossamer.cli.common import CommandContext, command
 from gossamer.cli.inputs.new_run_options import NewRunOptions
 from gossamer.cli.testnet.options import Folder, UpOptions
 from gossamer.cli.views.advice import TESTNET_FOLDER, CommandTarget, display_path
-from gossamer.cli.views.status import parameters_text
 from gossamer.common.errors import GossamerError
 from gossamer.common.formatting import pluralize
 from gossamer.common.processes import final_error
 from gossamer.common.system import shell
+from gossamer.node.description.texts import parameters_text
 from gossamer.node.home.folder import AlreadyRunning
 from gossamer.training.spec.models import HuggingFaceSpec
 

@@ -7,7 +7,6 @@ from collections.abc import Sequence
 from typing import Any
 
 import trio
-from msgspec.structs import replace
 
 from gossamer.cli.testnet.folder import LaunchPlan
 from gossamer.cli.testnet.node_process import NodeProcess
@@ -15,7 +14,6 @@ from gossamer.node.daemon.dashboard.samples import GeneratedSample, prompt_of, s
 from gossamer.node.daemon.dashboard.scene import MonitoredNode
 from gossamer.node.daemon.dashboard.server import serve_dashboard
 from gossamer.node.home.config import NodeConfig
-from gossamer.node.status import NodeStatus
 
 
 class SwarmDashboard:
@@ -28,23 +26,16 @@ class SwarmDashboard:
     async def serve(self, *, task_status: Any) -> None:
         """Serve the page until cancelled. Reports its URL to ``task_status`` (empty if there is no page)."""
         port, key = NodeConfig().dashboard_port, secrets.token_hex(16)
-        await serve_dashboard(self, port=port, key=key, task_status=task_status)
+        await serve_dashboard(
+            self, port=port, key=key, adapt_commands=self._plan.adapt, task_status=task_status
+        )
 
     async def poll(self) -> Sequence[MonitoredNode]:
         """Return the current state of all nodes, including killed ones."""
         async with trio.open_nursery() as nursery:
             for node in self._nodes:
                 nursery.start_soon(node.refresh)
-        return [
-            MonitoredNode(node.name, node.state, self._adapted_status(node), node.alone)
-            for node in self._nodes
-        ]
-
-    def _adapted_status(self, node: NodeProcess) -> NodeStatus | None:
-        status = node.status
-        if status is None or not status.problems:
-            return status
-        return replace(status, problems=[self._plan.adapt(problem) for problem in status.problems])
+        return [MonitoredNode(node.name, node.state, node.status, node.alone) for node in self._nodes]
 
     async def generate_sample(self, count: int) -> GeneratedSample | None:
         """Generate text on the next node. Nodes take turns, which spreads the CPU cost."""

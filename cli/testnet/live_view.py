@@ -13,17 +13,9 @@ from rich.progress_bar import ProgressBar
 from rich.table import Table
 from rich.text import Text
 
-from gossamer.cli.views.status import (
-    arrival_text,
-    connected_count,
-    duration,
-    loss,
-    mix_text,
-    one_line,
-    plain_table,
-    progress_text,
-)
-from gossamer.common.formatting import format_bytes
+from gossamer.cli.views.status import plain_table, progress_text
+from gossamer.common.formatting import duration, format_bytes
+from gossamer.node.description.texts import arrival_text, connected_count, loss, mix_text, one_line
 from gossamer.node.status import NodeStatus, remaining_text
 
 LINES_EVERY_S = 4.0

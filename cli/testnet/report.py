@@ -17,9 +17,10 @@ from rich.text import Text
 from gossamer.cli.testnet.live_view import NodeRow
 from gossamer.cli.views.advice import CommandTarget
 from gossamer.cli.views.model_text import model_text
-from gossamer.cli.views.status import duration, loss, one_line, plain_table
+from gossamer.cli.views.status import plain_table
 from gossamer.common.errors import GossamerError
-from gossamer.common.formatting import format_bytes
+from gossamer.common.formatting import duration, format_bytes
+from gossamer.node.description.texts import loss, one_line
 
 
 class WeightsDiffer(GossamerError):

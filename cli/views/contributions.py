@@ -5,19 +5,8 @@ from __future__ import annotations
 from rich.table import Table
 from rich.text import Text
 
-from gossamer.gossip.presence.names import member_label
-from gossamer.node.status import Contributions, MemberContribution, NodeStatus
-
-SHARES_SHOWN = 4
-
-
-def shares_text(status: NodeStatus, contributions: Contributions) -> str:
-    """Return one line of plain text with this node's share of the merges and the largest other shares."""
-    members = sorted(contributions.members, key=lambda member: member.peer != status.peer)[:SHARES_SHOWN]
-    shares = [f"{_label(member, status)} {member.share:.0%}" for member in members]
-    more = contributions.member_count - len(members)
-    others = f" (and {more:,} more)" if more else ""
-    return f"{', '.join(shares)} of the training{others} in {contributions.scope}"
+from gossamer.node.description.texts import contributor_label
+from gossamer.node.status import Contributions, NodeStatus
 
 
 def contributions_table(status: NodeStatus, contributions: Contributions) -> Table:
@@ -27,11 +16,9 @@ def contributions_table(status: NodeStatus, contributions: Contributions) -> Tab
         table.add_column(title, justify="right", no_wrap=True)
     for member in contributions.members:
         tokens = "-" if member.tokens is None else f"{member.tokens:,}"
-        table.add_row(Text(_label(member, status)), tokens, f"{member.merges:,}", f"{member.share:.1%}")
+        table.add_row(
+            Text(contributor_label(member, status)), tokens, f"{member.merges:,}", f"{member.share:.1%}"
+        )
     if more := contributions.member_count - len(contributions.members):
         table.add_row(f"and {more:,} more")
     return table
-
-
-def _label(member: MemberContribution, status: NodeStatus) -> str:
-    return "this node" if member.peer == status.peer else member_label(member.peer, member.name)

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from gossamer.cli.views.status import one_line
 from gossamer.common.formatting import pluralize
 from gossamer.gossip.presence.names import member_label
+from gossamer.node.description.texts import one_line
 from gossamer.node.status import MemberStanding, NodeStatus, RollbackStatus
 
 

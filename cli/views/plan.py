@@ -8,10 +8,10 @@ from pathlib import Path
 
 import msgspec
 
-from gossamer.cli.views.status import parameters_text
 from gossamer.common.formatting import format_bytes, pluralize, rough_duration
 from gossamer.common.system import shell
 from gossamer.node.data_text import general_text_remedy, share_text, shared_text
+from gossamer.node.description.texts import parameters_text
 from gossamer.node.estimates.traffic import Traffic
 from gossamer.node.planning.context import ContextPlan
 from gossamer.node.planning.epoch import Epoch

@@ -9,8 +9,9 @@ import msgspec
 from rich.table import Table
 from rich.text import Text
 
-from gossamer.cli.views.status import one_line, plain_table, short
+from gossamer.cli.views.status import plain_table
 from gossamer.common.formatting import format_bytes, pluralize, rough_duration
+from gossamer.node.description.texts import one_line, short
 from gossamer.node.estimates.member_needs import resources_text, traffic_limit_text
 from gossamer.node.home.config import NodeConfig
 from gossamer.node.status import steps_text, stewards_text

@@ -17,17 +17,9 @@ from rich.styled import Styled
 from rich.table import Table
 from rich.text import Text
 
-from gossamer.cli.views.status import (
-    duration,
-    labelled,
-    loss,
-    members_text,
-    one_line,
-    peers_table,
-    progress_text,
-    status_lines,
-)
-from gossamer.common.formatting import format_bytes
+from gossamer.cli.views.status import labelled, peers_table, progress_text, status_lines
+from gossamer.common.formatting import duration, format_bytes
+from gossamer.node.description.texts import loss, members_text, one_line
 from gossamer.node.status import NodeStatus, members_by_state, phase_text
 
 SAMPLES_MAX = 3600

@@ -47,7 +47,7 @@ from gossamer.gossip.merge.messages import (
 )
 from gossamer.gossip.merge.paxos.departures import Departures
 from gossamer.gossip.merge.paxos.proposer_rotation import ProposerRotation
-from gossamer.gossip.merge.paxos.waiting import quorum_wait_text
+from gossamer.gossip.merge.paxos.waiting import GO_ON_ALONE, quorum_wait_text
 from gossamer.gossip.merge.rounds.adopter import Adopter
 from gossamer.gossip.merge.rounds.attempt import AttemptRunner
 from gossamer.gossip.merge.rounds.attendance import Attendance
@@ -338,7 +338,7 @@ class Merger:
         if self._turns.is_urgent or not attendance.may_be_cut_off():
             return self._quorum_wait_text(attendance.absent_after_s)
         text = self._quorum_wait_text(attendance.fork_after_s)
-        return text and f"{text}    If they will not return: gossamer merge now"
+        return text and text + GO_ON_ALONE
 
     @property
     def is_blocked(self) -> bool:

@@ -6,6 +6,7 @@ import abc
 from collections.abc import Callable
 from typing import Any
 
+from gossamer.common.errors import GossamerError
 from gossamer.node.daemon.context import wall_time_s
 from gossamer.node.daemon.control.replies import list_adverts, make_advert, make_invite, show_spec
 from gossamer.node.daemon.control.socket import (
@@ -65,6 +66,11 @@ class ContactHandlers(abc.ABC):
         return {"settled": True}
 
     async def invite(self, request: MakeInvite) -> dict[str, Any]:
+        if self._peer.is_stopping:
+            raise GossamerError(
+                "this node is stopping, and admits no one",
+                fix=["start it again: gossamer run", "or ask another member for an invite"],
+            )
         return make_invite(self._contact, request, wall_time_s)
 
     async def advert(self, request: MakeAdvert) -> dict[str, Any]:

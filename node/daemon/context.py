@@ -153,6 +153,7 @@ async def open_daemon_context(
                 swarm_key=credential,
                 wall_time_s=wall_time_s,
                 on_admitted=partial(_keep_key, key_file, startup),
+                is_stopping=lambda: startup.is_stopping(),
                 allowed=allowed,
                 relay_config=_relay_terms(config),
                 preferred_ports=ports.preferred,
@@ -192,6 +193,7 @@ async def open_daemon_context(
                     serve_dashboard,
                     source,
                     actions=source.actions,
+                    adapt_commands=home.adapt_commands,
                     port=config.dashboard_port,
                     key=key,
                 )

@@ -44,7 +44,7 @@ class TextGenerator:
 
     async def chat(self, request: Chat) -> Streamed:
         check_model_kind(self._node.spec)
-        context = await self._model.ask(CheckChat(request.context), int)
+        context = await self._model.ask(CheckChat(request.context, request.raw), int)
         return Streamed(partial(self._stream_answer, request, context))
 
     async def _stream_answer(self, request: Chat, context: int, send: SendPart) -> ChatReply:

@@ -76,6 +76,7 @@ async def serve_daemon(
         commands = make_handlers(nursery.cancel_scope.cancel)
         nursery.start_soon(handle_stop_signals, peer.stop, nursery.cancel_scope)
         context.startup.take_over(commands.handlers())
+        context.startup.is_stopping = lambda: peer.is_stopping
         if context.metrics is not None:
             nursery.start_soon(_serve_status, context.metrics, commands.snapshot)
         if context.lan_peers is not None:

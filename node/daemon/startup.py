@@ -59,6 +59,7 @@ class Startup:
         """The dashboard's URL; empty if there is no dashboard, and None until that is known."""
         self.scope = trio.CancelScope()
         """Encloses the startup. A stop request cancels it."""
+        self.is_stopping: Callable[[], bool] = lambda: self.scope.cancel_called
         self.handed_over = False
         self.handlers: dict[str, Handler] = {
             **dict.fromkeys(METHODS, self.decline),

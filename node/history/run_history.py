@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import heapq
+import re
 
 import msgspec
 
@@ -46,6 +47,8 @@ class RunHistory(msgspec.Struct):
     """The members that were missing, if this node finished the run alone or in a minority."""
     is_finished: bool | msgspec.UnsetType = msgspec.UNSET
     """True once the run has ended, which may be before this node has taken all of its steps."""
+    progress: int = 0
+    """The furthest place in the schedule that was shown. A restarted node may estimate an earlier one."""
     timed_tokens: int = 0
     timed_s: float = 0.0
     """The time in which this node trained on ``timed_tokens``, over all restarts and without pauses."""
@@ -56,7 +59,9 @@ class RunHistory(msgspec.Struct):
         if status.phase == "finished":
             self.is_finished = True
         elif status.phase == "training":  # A run can resume when members that were apart return.
+            self.progress *= self.is_finished is not True
             self.is_finished = msgspec.UNSET
+        self.progress = max(self.progress, status.run_step or 0)
         if status.reading is not None:
             # A restarted node has no heartbeats of the members that have left, so it would omit what they read.
             known = self.epochs if self.data_tokens == status.reading.tokens else None
@@ -97,6 +102,11 @@ class RunHistory(msgspec.Struct):
 
     def label(self, peer: str) -> str:
         return member_label(peer, self.members.get(peer, KnownMember()).name)
+
+    def with_names(self, text: str) -> str:
+        """Replace the short ids of known members, which is all that the protocols know, by their labels."""
+        labels = {peer[-8:]: self.label(peer) for peer in self.members}
+        return re.sub(r"(?<![\w(])\w{8}\b", lambda word: labels.get(word[0], word[0]), text)
 
     def tokens_of(self, peer: str, height: int | None = None) -> int | None:
         """Return the tokens of ``peer`` up to the merge at ``height``, without those that were rolled back."""

@@ -62,6 +62,7 @@ def begin_answer(chat_format: ChatFormat, decoder: Decoder, request: Chat) -> An
         context=chat_format.context(request.context),
         max_tokens=request.max_tokens,
         think=request.think,
+        raw=request.raw,
     )
     sampling = chat_format.sampling
     if request.temperature is not None:

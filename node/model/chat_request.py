@@ -36,6 +36,8 @@ class Chat(Params, frozen=True, omit_defaults=True):
     seed: Annotated[int, Meta(ge=0, le=SEED_MAX)] | None = None
     think: bool | None = None
     """The chat template's ``enable_thinking``. None means the prompt that the model was trained on."""
+    raw: bool = False
+    """Continue the last message as plain text, without the chat template."""
 
 
 class Sample(Params, frozen=True, omit_defaults=True):

@@ -34,6 +34,7 @@ class ModelFacts(msgspec.Struct, frozen=True, kw_only=True):
     data_digest: str = ""
     prompt_style: PromptStyle | None = None
     is_chat_run: bool = False
+    chats: bool = False
     is_multimodal: bool = False
     has_frozen_experts: bool = False
     packs_documents: bool = True
@@ -96,9 +97,10 @@ class ContinueText(_Request, frozen=True):
 
 
 class CheckChat(_Request, frozen=True):
-    """-> int: the context length for a chat. Fails if the model cannot chat."""
+    """-> int: the context length for a chat. Unless it is ``raw``, this fails if the model cannot chat."""
 
     context: int | None
+    raw: bool = False
 
 
 class BeginAnswer(_Request, frozen=True):

@@ -120,8 +120,9 @@ class ModelService:
                     return self._continue_text(request, weights)
             case WriteExport():
                 return self._export(request, weights)
-            case CheckChat(context=context):
-                answering.check_template(self._chat_format())
+            case CheckChat(context=context, raw=raw):
+                if not raw:
+                    answering.check_template(self._chat_format())
                 return self._chat_format().context(context)
             case BeginAnswer():
                 with explain_out_of_memory("answering", remedy=answering.OUT_OF_MEMORY_REMEDY):
@@ -216,6 +217,7 @@ def facts_of(task: Task) -> ModelFacts:
         data_digest=data_digest(task).hex(),
         prompt_style=task.prompt_style if isinstance(task, LanguageTask) else None,
         is_chat_run=isinstance(task, LanguageTask) and task.trains_conversations,
+        chats=tuned is not None and tuned.chats,
         is_multimodal=tuned is not None and towers.is_multimodal(task.model),
         has_frozen_experts=tuned is not None
         and tuned.spec.lora is not UNSET

@@ -101,18 +101,10 @@ async def _merged_weights(
     report = run.state.last_merge
     head = run.chain.head_record
     if checkpoint is not None and not run.is_outdated(checkpoint):
-        tensors, progress = read_safetensors(checkpoint.state)
+        tensors, _ = read_safetensors(checkpoint.state)
         if report is not None and model_hash(run.spec, tensors["weights"]).hex() == report.weights_hash:
             return tensors["weights"], replace(provenance, merge=report)
-        settled = settled_tokens(checkpoint, run.state)
-        behind = far_behind(
-            run.spec,
-            step=int(progress["step"]),
-            tokens=int(progress["tokens"]),
-            tokens_merged=min(settled) if settled else int(progress["tokens"]),
-            point=head.record.point if head else 0,
-        )
-        provenance = replace(provenance, behind=behind)
+        provenance = replace(provenance, behind=unmerged_steps(run, checkpoint))
     if head is None:
         raise GossamerError(
             "there is no merged model yet",
@@ -128,6 +120,19 @@ async def _merged_weights(
     if report is not None and report.weights_hash == model_hash(run.spec, values).hex():
         provenance = replace(provenance, merge=report)
     return values, provenance
+
+
+def unmerged_steps(run: StoredRun, checkpoint: Checkpoint | None) -> dict[str, int] | None:
+    """Return ``far_behind`` for the last merge."""
+    head = run.chain.head_record
+    if checkpoint is None or head is None or run.is_outdated(checkpoint):
+        return None
+    progress, settled = read_safetensors(checkpoint.state)[1], settled_tokens(checkpoint, run.state)
+    tokens = int(progress["tokens"])
+    merged = min(settled) if settled else tokens
+    return far_behind(
+        run.spec, step=int(progress["step"]), tokens=tokens, tokens_merged=merged, point=head.record.point
+    )
 
 
 async def _replay_last_merge(run: StoredRun, layout: ParameterLayout) -> Tensor | None:

@@ -68,6 +68,9 @@ class LocalPeer(Protocol):
 
     def stop(self) -> None: ...
 
+    @property
+    def is_stopping(self) -> bool: ...
+
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Membership:

@@ -21,6 +21,10 @@ class Rendezvous:
     def stop(self) -> None:
         self._stopping.set()
 
+    @property
+    def is_stopping(self) -> bool:
+        return self._stopping.is_set()
+
     async def run(self) -> None:
         await self.contact.load()
         async with trio.open_nursery() as nursery:

@@ -13,6 +13,7 @@ from msgspec.structs import replace
 from gossamer.common.formatting import duration
 from gossamer.gossip.membership.members import Member
 from gossamer.gossip.membership.messages import Heartbeat
+from gossamer.gossip.merge.paxos.waiting import GO_ON_ALONE
 from gossamer.node.estimates.time_remaining import (
     evaluation_steps,
     steps_skipped,
@@ -57,6 +58,7 @@ def build_status(
         discarded={
             reason: tokens for reason, tokens in mode.merge_host.progress.discarded.items() if tokens > 0
         },
+        unmerged=mode.provenance("anchor").behind if merges.last else None,
         kept_branches=mode.branches.saved.kept,
         arrival=merges.arrival,
         reading=mode.sharing.status() if mode.sharing else None,
@@ -94,13 +96,19 @@ def list_problems(mode: WeightsMode, learning_problem: str, left_out_advice: str
         mode.slow_link.problem,
         mode.pace.problem,
         _left_out_problem(mode.merge_host.progress.merges_missed, left_out_advice),
-        mode.merger.member.problem or mode.merges.waiting or mode.merger.warning,
+        mode.merger.member.problem or _waiting_problem(mode) or mode.merger.warning,
         mode.merges.problem,
         mode.standby.problem,
         mode.checkpointer.problem,
         mode.recorder.problem,
         mode.exchanges.problem,
     ]
+
+
+def _waiting_problem(mode: WeightsMode) -> str:
+    """A paused node has nothing to merge alone."""
+    text = mode.merges.waiting
+    return text.removesuffix(GO_ON_ALONE) if mode.node.pause.is_active else text
 
 
 def _absent_share_problem(mode: WeightsMode) -> str:

@@ -58,6 +58,7 @@ async def open_libp2p(
     swarm_key: SwarmKey | Ticket | None = None,
     wall_time_s: Callable[[], float] | None = None,
     on_admitted: Callable[[SwarmKey], None] = lambda key: None,
+    is_stopping: Callable[[], bool] = lambda: False,
     allowed: Collection[PeerId] = (),
     relay_config: RelayConfig | None = None,
     preferred_ports: Mapping[str, Sequence[int]] | None = None,
@@ -69,7 +70,7 @@ async def open_libp2p(
     * ``announce``: addresses to announce instead of those of the local interfaces, for a forwarded port.
     * ``swarm_key``: if set, only peers with the same key can connect. With a ticket, the first member that is
       dialled sends the key, which is passed to ``on_admitted``.
-    * ``wall_time_s``: if set, newcomers can enter with a ticket that is valid by this clock.
+    * ``wall_time_s``: if set, newcomers can enter with a ticket that is valid by this clock, until ``is_stopping``.
     * ``allowed``: if not empty, only these peers can connect.
     * ``relay_config``: if set, the node acts as a relay once ``offer_relay(True)`` is called.
     * ``preferred_ports``: the ports to try first, for each address in ``listen`` with port 0.
@@ -87,7 +88,7 @@ async def open_libp2p(
         ]
         addresses = tuple(announce) or dialable_addresses(listeners)
         listening = tuple(multiaddr_of(*listener.socket.getsockname()[:2]) for listener in listeners)
-        admission = None if swarm_key is None else Admission(swarm_key, wall_time_s, on_admitted)
+        admission = None if swarm_key is None else Admission(swarm_key, wall_time_s, on_admitted, is_stopping)
         handshake, gater = NoiseHandshake(identity, admission), ConnectionGater(allowed)
         local = PeerInfo(identity.peer, addresses)
         transport = Libp2pTransport(local, listening, handshake, gater, limits, nursery, relay_config)

@@ -8,6 +8,7 @@ import re
 import threading
 from collections.abc import Sequence
 from dataclasses import dataclass
+from functools import partial
 from typing import NamedTuple
 
 from gossamer.common.errors import GossamerError
@@ -127,11 +128,12 @@ class ChatFormat:
         context: int,
         max_tokens: int | None,
         think: bool | None = None,
+        raw: bool = False,
     ) -> Prompt:
         """Return the prompt for the answer to ``messages``, without the oldest turns if they do not fit.
 
         The system prompt and the last user message are always kept. Raises ChatError if they alone do not fit.
-        ``think`` is the template's ``enable_thinking``.
+        ``think`` is the template's ``enable_thinking``. With ``raw``, any model continues the last message.
         """
         if think is not None and not self.can_switch_thinking:
             raise ChatError(
@@ -143,20 +145,20 @@ class ChatFormat:
         turns = [self._without_reasoning(message) for message in messages[len(system) :]]
         starts = [0, *(index for index, message in enumerate(turns) if index and message.role == "user")]
         limit = context - min(max_tokens or context, max(1, int(ANSWER_SHARE * context)))
+        continues = raw or self.continues_text
+        tokens_of = self._text_tokens if continues else partial(self._tokens, think=think)
         with self._lock:
-            dropped, tokens = 0, self._tokens([*system, *turns], think)
+            dropped, tokens = 0, tokens_of([*system, *turns])
             if len(tokens) > limit and len(starts) > 1:
                 fitting = bisect.bisect_left(
                     starts[:-1],
                     True,
-                    key=lambda start: len(self._tokens([*system, *turns[start:]], think)) <= limit,
+                    key=lambda start: len(tokens_of([*system, *turns[start:]])) <= limit,
                 )
                 dropped = starts[fitting]
-                tokens = self._tokens([*system, *turns[dropped:]], think)
+                tokens = tokens_of([*system, *turns[dropped:]])
             stop_tokens = (
-                self.text_ends
-                if self.continues_text
-                else frozenset({*self._encoder.end_of_turn(), *self._ends})
+                self.text_ends if continues else frozenset({*self._encoder.end_of_turn(), *self._ends})
             )
         if len(tokens) >= context:
             can_grow = self._positions is None or len(tokens) < self._positions
@@ -167,9 +169,10 @@ class ChatFormat:
             )
         return Prompt(tokens, stop_tokens, context, dropped)
 
+    def _text_tokens(self, messages: Sequence[ChatMessage]) -> list[int]:
+        return self.beginning(messages[-1].content or "")
+
     def _tokens(self, messages: Sequence[ChatMessage], think: bool | None) -> list[int]:
-        if self.continues_text:
-            return self.beginning(messages[-1].content or "")
         try:
             return self._encoder.prompt(PromptStyle(enable_thinking=think).conversation(*messages))
         except RefusedDocument as error:

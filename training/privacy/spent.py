@@ -18,6 +18,10 @@ class PrivacySpent(msgspec.Struct, frozen=True, kw_only=True):
     """True if the member takes no more steps in this run."""
 
     @property
+    def left(self) -> float:
+        return max(0.0, self.epsilon_max - float(epsilon_text(self.epsilon)))
+
+    @property
     def text(self) -> str:
         return (
             f"epsilon {epsilon_text(self.epsilon)} of {self.epsilon_max:g} spent, with delta {self.delta:g}"

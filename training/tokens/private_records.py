@@ -104,7 +104,7 @@ def read_private_records(
             why=f"left out: {report.skipped}"
             if report.skipped
             else "all are held out, or have nothing to predict",
-            fix="add records",
+            fix=remedy(tokenizer.longest) if tokenizer.encoder.long_records.left_out else "add records",
         )
     shortened, chats, completions = (
         tokenizer.shortened,

@@ -8,6 +8,7 @@ from collections.abc import Collection, Mapping
 from gossamer.p2p.transport import PeerId
 
 NAMED_MAX = 3
+GO_ON_ALONE = "    If they will not return: gossamer merge now"
 REPORTED_AFTER_S = 5.0
 """Shorter waits are normal: a restarted node needs a few heartbeats to see which members are alive."""
 
@@ -27,7 +28,7 @@ def quorum_wait_text(height: int, present: int, silent_s: Mapping[PeerId, float]
         return ""
     return (
         f"merge {height} is waiting for {names_of(silent_s)} (no heartbeat for {_duration(longest_s)}): a quorum needs"
-        f" more than half of {present + len(silent_s)} members. Training continues, and merges resume within"
+        f" more than half of {present + len(silent_s)} members. No step is lost, and merges resume within"
         f" {_duration(left_s)}. List the members: gossamer peers"
     )
 
@@ -38,7 +39,7 @@ def rejoin_wait_text(awaited: Collection[PeerId], *, waited_s: float, left_s: fl
         return ""
     return (
         f"this node is waiting for {names_of(awaited)} to confirm its return, because merges may have continued without"
-        f" it. Training continues, and it takes part in merges again within {_duration(left_s)}. List the members:"
+        f" it. No step is lost, and it takes part in merges again within {_duration(left_s)}. List the members:"
         " gossamer peers"
     )
 

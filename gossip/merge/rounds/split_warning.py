@@ -61,6 +61,6 @@ class SplitWarning:
         if self._rivals.members().isdisjoint(peers):
             return f"{split}, so the run has two models. To end that, {WAY_OUT}"
         return (
-            f"{split}. Training continues while one side downloads the other's model to combine them. If that takes"
+            f"{split}. One side downloads the other's model to combine them. If that takes"
             f" many times as long as joining did, {WAY_OUT}"
         )

@@ -1,12 +1,14 @@
 """The dashboard's back end: polls node status, keeps the loss history and pushes updates to open browser windows.
 
-While no window is open it only polls. A new window gets the full history once, then incremental updates. A
-window that falls behind is disconnected; its browser reconnects and gets the full history again.
+While no window is open it only polls. A new window gets the full history once, then incremental updates. The
+tabs of one browser share a window. One that falls behind is disconnected;
+its browser reconnects and gets the full history again.
 """
 
 from __future__ import annotations
 
 import contextlib
+import secrets
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from typing import Protocol
 
@@ -66,6 +68,8 @@ class SampleText(msgspec.Struct, frozen=True):
 class DashboardEvent(msgspec.Struct, frozen=True, kw_only=True):
     everything: bool
     """True if ``curves`` holds the whole curves, False if it holds only their new points."""
+    instance: str
+    """It changes when the server restarts."""
     at_s: float
     scene: Scene
     curves: dict[str, Points]
@@ -74,7 +78,9 @@ class DashboardEvent(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Dashboard:
-    def __init__(self, source: DashboardSource) -> None:
+    def __init__(self, source: DashboardSource, adapt_commands: Callable[[str], str] = str) -> None:
+        self.instance = secrets.token_hex(4)
+        self._adapt_commands = adapt_commands
         self._source = source
         self._began_s = trio.current_time()
         self._nodes: Sequence[MonitoredNode] = ()
@@ -151,7 +157,8 @@ class Dashboard:
         message = DashboardEvent(
             everything=everything,
             at_s=round(self._uptime_s(), 2),
-            scene=scene_of(self._nodes),
+            instance=self.instance,
+            scene=scene_of(self._nodes, self._adapt_commands),
             curves=curves,
             merge_steps=self._merges.steps,
             text=self._text,

@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from typing import Any, NamedTuple
 
 from gossamer.node.model.chat_request import Sample
-from gossamer.training.spec.models import CustomSpec, MlpSpec
+from gossamer.training.spec.models import CustomSpec, HuggingFaceSpec, MlpSpec
 from gossamer.training.spec.run_spec import RunSpec
 from gossamer.training.spec.sections import StdlibDataSpec
 
@@ -36,9 +36,11 @@ def prompt_of(spec: RunSpec) -> str | None:
     return "def " if isinstance(spec.data, StdlibDataSpec) else ""
 
 
-def chat_actions(spec: RunSpec) -> list[str]:
-    """Return what the page may offer. With ``continue-text``, it asks for the beginning of a text, not a question."""
-    return ["chat"] * spec.may_chat + ["continue-text"] * spec.is_from_scratch
+def chat_actions(spec: RunSpec, *, chats: bool) -> list[str]:
+    """Return what the page may offer: to ask a question, and to continue a text."""
+    if not isinstance(spec.model, HuggingFaceSpec):
+        return []
+    return ["chat"] * chats + ["sample"] * (spec.measures_forgetting or not chats)
 
 
 def sample_request(spec: RunSpec, count: int) -> Sample:

@@ -5,13 +5,15 @@ Monitored nodes report their own status. All other members are drawn from what t
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 
 import msgspec
 from msgspec.structs import replace
 
 from gossamer.gossip.presence.names import member_label
+from gossamer.node.description.rows import status_rows, stored_rows
+from gossamer.node.description.texts import member_state, parameters_text, run_progress_text
 from gossamer.node.history.loss_curves import LossCurve
 from gossamer.node.status import (
     HeldOutCurve,
@@ -19,9 +21,8 @@ from gossamer.node.status import (
     NodeStatus,
     PeerStatus,
     RunResult,
-    pause_text,
+    SourceResult,
     remaining_text,
-    steps_text,
 )
 
 NODES_MAX = 200
@@ -37,14 +38,14 @@ class MonitoredNode:
     status: NodeStatus | None
     alone: bool = False
     """True for a baseline node that trains without exchanging anything."""
-    advice: str = ""
-    """The command to run while the node waits for members or yields the machine."""
     curves: Mapping[str, LossCurve] | None = None
     """The members' loss curves, if the node records them. They reach back across restarts."""
     actions: Sequence[str] = ()
     """The buttons to show."""
     export: str = ""
     """The command that exports the result."""
+    examples: int = 0
+    """How many held-out examples the result has."""
     is_stored: bool = False
     """True if the status was read from the home of a stopped node."""
 
@@ -82,9 +83,19 @@ class SceneEdge(msgspec.Struct, frozen=True, omit_defaults=True):
     """The relay that carries the connection; empty if it is direct."""
 
 
-class NodeProblem(msgspec.Struct, frozen=True):
-    name: str
+class ShownRow(msgspec.Struct, frozen=True):
+    """A row of ``node.description``. Among several monitored nodes, a warning's label is its node's name."""
+
+    kind: str
+    label: str
     text: str
+
+
+class Figure(msgspec.Struct, frozen=True):
+    label: str
+    before: str
+    after: str
+    verdict: str
 
 
 class Contributor(msgspec.Struct, frozen=True, kw_only=True):
@@ -102,21 +113,23 @@ class Scene(msgspec.Struct, frozen=True, kw_only=True):
     dots: list[Dot]
     left_out: int
     links: list[SceneEdge]
-    problems: list[NodeProblem]
+    rows: list[ShownRow]
+    commands: dict[str, str]
+    """Those that the page suggests by itself, as they are typed for this home."""
     run: str = ""
     doing: str = ""
     progress: str = ""
     remaining: str = ""
-    stop_reason: str = ""
-    stewards: Sequence[str] = ()
-    """Who they are, and what they have decided."""
-    waiting: str = ""
-    """The advice of a node whose training is on hold."""
     actions: Sequence[str] = ()
-    result: RunResult | None = None
+    verdict: str = ""
+    """Empty until the run has a result."""
+    figures: Sequence[Figure] = ()
+    examples: int = 0
     export: str = ""
     is_stored: bool = False
     private: bool = False
+    has_privacy: bool = False
+    """True in a run with differential privacy, which measures no training loss."""
     step: int = 0
     """How far the run is."""
     steps_total: int = 0
@@ -136,7 +149,7 @@ class Scene(msgspec.Struct, frozen=True, kw_only=True):
     received_today: int = 0
 
 
-def scene_of(nodes: Sequence[MonitoredNode]) -> Scene:
+def scene_of(nodes: Sequence[MonitoredNode], adapt_commands: Callable[[str], str] = str) -> Scene:
     others = sorted(_others(nodes), key=lambda dot: (dot.health != "up", -dot.step, dot.key))
     dots = [*map(_dot, nodes), *others]
     shown = {dot.key for dot in dots[:NODES_MAX]}
@@ -145,33 +158,33 @@ def scene_of(nodes: Sequence[MonitoredNode]) -> Scene:
         dots=dots[:NODES_MAX],
         left_out=max(0, len(dots) - NODES_MAX),
         links=[edge for edge in _edges(nodes) if {edge.a, edge.b} <= shown],
-        problems=[
-            NodeProblem(node.name, text) for node, status in _running(nodes) for text in status.problems
-        ],
+        rows=[ShownRow(kind, label, adapt_commands(text)) for kind, label, text in _rows(nodes)],
+        commands={name: adapt_commands(f"gossamer {name}") for name in ("dashboard", "invite", "run")},
     )
     statuses = [node.status for node in nodes if node.status is not None]
     if not statuses:
         return scene
     first = next((status for _, status in _running(nodes)), statuses[0])
     swarm = [node.status for node in nodes if node.status is not None and not node.alone]
-    step = max(status.progress for status in swarm or statuses)
+    furthest = max(swarm or statuses, key=lambda status: status.progress)
+    result = next((status.result for status in swarm if status.result is not None), None)
     slowest = max((status for _, status in _running(nodes)), key=lambda s: s.remaining_s or 0.0, default=None)
     return replace(
         _with_contributions(scene, swarm),
         held_out=next((status.curve for status in swarm if status.curve is not None), None),
         remaining="" if slowest is None else remaining_text(slowest),
-        stop_reason=first.stop_reason,
-        stewards=[f"stewards: {first.steward_labels}", *first.steward_decisions] if first.stewards else (),
         run=first.run_name,
         doing=_doing(first),
         actions=nodes[0].actions,
-        result=next((status.result for status in swarm if status.result is not None), None),
-        export=nodes[0].export,
+        verdict=result.verdict if result else "",
+        figures=_figures(result) if result else (),
+        examples=nodes[0].examples,
+        export=adapt_commands(nodes[0].export),
         is_stored=nodes[0].is_stored,
         logged=first.logged,
-        step=step,
-        progress=steps_text(step, first.steps_total) if step else "",
-        waiting=next((node.advice for node in nodes if node.advice), ""),
+        step=furthest.progress,
+        progress=run_progress_text(furthest) if furthest.progress else "",
+        has_privacy=first.unit == "record",
         private=first.private,
         steps_total=first.steps_total,
         unit=first.unit,
@@ -185,11 +198,46 @@ def scene_of(nodes: Sequence[MonitoredNode]) -> Scene:
     )
 
 
+def _rows(nodes: Sequence[MonitoredNode]) -> Sequence[tuple[str, str, str]]:
+    """Several nodes are described by one that has the result, and by the warnings of each."""
+    described = [
+        (node, stored_rows(status) if node.is_stored else status_rows(status))
+        for node, status in _running(nodes)
+    ]
+    if len(nodes) == 1 or not described:
+        return described[0][1] if described else []
+    _, first = min(described, key=lambda each: (each[0].alone, each[1][0].kind != "result"))
+    warnings = [
+        (row.kind, node.name, row.text) for node, rows in described for row in rows if row.kind == "warning"
+    ]
+    return [*(row for row in first if row.kind in ("result", "state")), *warnings]
+
+
+def _figures(result: RunResult) -> list[Figure]:
+    """What was forgotten gets the same room as what was learned."""
+
+    def figure(name: str, of: RunResult | SourceResult) -> Figure:
+        unit, values = "bits per byte", (of.bits_per_byte_before, of.bits_per_byte_after)
+        if of.bits_per_byte_after is None:
+            unit, values = "loss", (of.loss_before, of.loss_after)
+        before, after = ("" if value is None else f"{value:.4f}" for value in values)
+        return Figure(f"{unit} on {name}", before, after, of.verdict)
+
+    figures = [figure(each.label, each) for each in result.sources] or [figure("held-out data", result)]
+    if pairs := result.pairs:
+        before = "" if pairs.accuracy_before is None else f"{pairs.accuracy_before:.1%}"
+        figures.append(Figure("sentence pairs right", before, f"{pairs.accuracy_after:.1%}", pairs.verdict))
+    if chat := result.chat:
+        ended = str(chat.ended_before), str(chat.ended_after)
+        figures.append(
+            Figure(f"answers that end, of {chat.asked}", *ended, "worse" if chat.is_damaged else "unclear")
+        )
+    return [each for each in figures if each.after]
+
+
 def _doing(status: NodeStatus) -> str:
     if status.arrival is not None and status.arrival.remaining_s:  # A short download would only flicker.
         return f"fetching the merged weights, {status.arrival.text}"
-    if status.pause is not None:
-        return pause_text(status.pause)
     return "no program is training here" if status.phase == "idle" else status.doing
 
 
@@ -225,9 +273,7 @@ def _with_contributions(scene: Scene, statuses: Sequence[NodeStatus]) -> Scene:
 
 
 def _model(status: NodeStatus) -> str:
-    trained = status.parameters_trained
-    part = "" if trained is None else f"{trained:,} of "
-    size = f"{part}{status.parameters:,} parameters" if status.parameters else ""
+    size = parameters_text(status.parameters, status.parameters_trained) if status.parameters else ""
     return ", ".join(filter(None, (status.model, size)))
 
 
@@ -278,7 +324,7 @@ def _peer_dot(peer: PeerStatus) -> Dot:
     return Dot(
         key=peer.peer,
         name=member_label(peer.peer, peer.name),
-        state=peer.phase or peer.state,
+        state=member_state(peer),
         health=health,
         step=peer.step,
         loss=peer.loss,

@@ -11,6 +11,7 @@ need more: a POST with a token that is new at every start, over a connection of 
 from __future__ import annotations
 
 import secrets
+import zlib
 from collections.abc import Awaitable, Callable, Mapping
 from functools import partial
 from importlib.resources import files
@@ -29,6 +30,7 @@ from gossamer.node.daemon.dashboard.live import Dashboard, DashboardSource
 from gossamer.node.daemon.monitoring.http_server import BACKLOG, Endpoints, HttpReply, SendBytes, serve_http
 
 HOST = "127.0.0.1"
+SPARE_PORTS = range(24180, 25180)
 TYPES = {"html": "text/html", "css": "text/css", "js": "text/javascript", "svg": "image/svg+xml"}
 HEADERS = (
     (
@@ -61,28 +63,32 @@ async def serve_dashboard(
     port: int,
     key: str,
     actions: Actions = MappingProxyType({}),
+    adapt_commands: Callable[[str], str] = str,
     task_status: Any = trio.TASK_STATUS_IGNORED,
 ) -> None:
     """Serve the dashboard until cancelled, and pass its URL to ``task_status.started``.
 
     With ``actions``, the URL's fragment holds the token for them.
-    If ``port`` is in use, a free port is chosen. If listening fails, the URL is empty and the node keeps running.
+    If ``port`` is in use, another is chosen, and the same one for the same ``key``, so that open pages find it again.
+    If listening fails, the URL is empty and the node keeps running.
     """
-    listener = await _listen(port)
+    listener = await _listen(
+        [port, SPARE_PORTS[zlib.crc32(key.encode()) % len(SPARE_PORTS)], 0] if port else [0]
+    )
     if listener is None:
         task_status.started("")
         return
     async with listener, trio.open_nursery() as nursery:
-        dashboard = Dashboard(source)
+        dashboard = Dashboard(source, adapt_commands)
         nursery.start_soon(dashboard.run)
-        site = Site(key, dashboard, actions)
+        site = Site(key, dashboard, actions, adapt_commands)
         nursery.start_soon(partial(serve_http, listener, site.answer, served="dashboard"))
         fragment = f"#token={site.token}" if actions else ""
         task_status.started(f"http://{HOST}:{listener.socket.getsockname()[1]}/{key}/{fragment}")
 
 
-async def _listen(port: int) -> trio.SocketListener | None:
-    for candidate in (port, 0):
+async def _listen(ports: list[int]) -> trio.SocketListener | None:
+    for candidate in ports:
         try:
             (listener,) = await trio.open_tcp_listeners(candidate, host=HOST, backlog=BACKLOG)
             return listener
@@ -93,8 +99,12 @@ async def _listen(port: int) -> trio.SocketListener | None:
 
 
 class Site:
-    def __init__(self, key: str, dashboard: Dashboard, actions: Actions) -> None:
-        self.token = secrets.token_hex(16)
+    def __init__(
+        self, key: str, dashboard: Dashboard, actions: Actions, adapt_commands: Callable[[str], str]
+    ) -> None:
+        self.token = f"{dashboard.instance}-{secrets.token_hex(16)}"
+        """Its beginning tells a page whether it is still valid."""
+        self._adapt_commands = adapt_commands
         self._actions = {name.encode(): action for name, action in actions.items()}
         self._key = key.encode()
         self._dashboard = dashboard
@@ -120,14 +130,15 @@ class Site:
 
     async def _act(self, name: bytes, request: h11.Request, body: bytes, endpoints: Endpoints) -> HttpReply:
         if not has_token(request, self.token):
-            return _refusal(403, "This page's permission has expired. To renew it, run: gossamer dashboard")
+            text = "This page's permission has expired. To renew it, run: gossamer dashboard"
+            return _refusal(403, self._adapt_commands(text))
         if not await trio.to_thread.run_sync(is_from_own_user, endpoints):
-            command = f"gossamer {name.decode().partition('-')[0]}"
+            command = self._adapt_commands(f"gossamer {name.decode().partition('-')[0]}")
             return _refusal(403, f"This browser does not run as the node's user. Instead, run: {command}")
         try:
             answer = await self._actions[name](body)
         except GossamerError as error:
-            return _refusal(409, error_text(error))
+            return _refusal(409, self._adapt_commands(error_text(error)))
         if isinstance(answer, Streamed):
             headers = (("Content-Type", "application/x-ndjson"), *HEADERS)
             return HttpReply(200, headers=headers, stream=partial(_send_lines, answer))

@@ -19,17 +19,24 @@ from gossamer.node.daemon.dashboard.scene import MonitoredNode
 from gossamer.node.daemon.dashboard.server import Actions, serve_dashboard
 from gossamer.node.daemon.dashboard.side_by_side import SideBySide
 from gossamer.node.daemon.monitoring.progress_log import export_command
+from gossamer.node.downloads.files import FOLDER
 from gossamer.node.history.run_history import KnownMember
 from gossamer.node.home.config import NodeConfig
 from gossamer.node.home.disk import LocalDisk
 from gossamer.node.home.folder import Home
 from gossamer.node.model.chat_models import LoadedModel, load_last_result
 from gossamer.node.model.chat_request import Chat, ChatReply
+from gossamer.node.model.last_result import stored_pretrained
+from gossamer.node.model.stored_weights import unmerged_steps
 from gossamer.node.result.examples import read_examples
-from gossamer.node.runs.past_runs import PastRun
+from gossamer.node.runs.past_runs import PastRun, has_base
 from gossamer.node.runs.stored_run import StoredRun
-from gossamer.node.status import EMPTY_STATUS
-from gossamer.training.spec.models import describe_model
+from gossamer.node.runs.trained_data import read_trained_data
+from gossamer.node.state.checkpoints import Checkpoints
+from gossamer.node.status import EMPTY_STATUS, NodeStatus
+from gossamer.training.models.tuning.learned_template import chats_after
+from gossamer.training.privacy.ledger import Ledger
+from gossamer.training.spec.models import HuggingFaceSpec, describe_model
 
 NODE_POLL_S = 1.0
 
@@ -42,10 +49,17 @@ async def serve_stored_run(home: Home, run: PastRun, config: NodeConfig, show: C
     source = StoredSource(await read_stored_node(home, run))
     with contextlib.closing(StoredChat(home, run, config)) as model:
         actions: Actions = {
-            "chat": SideBySide(model.chat, home.adapt_commands).ask,
+            **SideBySide(model.chat, source.status, home.adapt_commands).actions,
             "chat-examples": lambda _: read_examples(LocalDisk(home.run_folder(run.id))),
         }
-        serve = partial(serve_dashboard, source, port=0, key=secrets.token_hex(16), actions=actions)
+        serve = partial(
+            serve_dashboard,
+            source,
+            port=0,
+            key=secrets.token_hex(16),
+            actions=actions,
+            adapt_commands=home.adapt_commands,
+        )
         async with open_service_nursery() as services:
             if not (url := await services.start(serve)):
                 raise GossamerError(
@@ -68,14 +82,21 @@ async def _wait_for_node(home: Home) -> None:
 async def read_stored_node(home: Home, run: PastRun) -> MonitoredNode:
     stored = await StoredRun.open(home, run)
     spec, history = run.spec, stored.history
+    phase = "finished" if stored.is_finished else "stopped"
+    checkpoint = None if spec.one_byte or stored.is_finished else await Checkpoints(stored.disk).load()
     status = replace(
         EMPTY_STATUS,
+        phase=phase,
+        merges=history.counter.current.height,
+        unmerged=unmerged_steps(stored, checkpoint),
+        privacy=Ledger(home.privacy_folder).spent(run.id),
+        shares_data=bool(spec.shared_data),
         peer=history.own_peer,
         run_name=spec.name,
         model=describe_model(spec.model),
         private=home.swarm_key_file(run.id).exists(),
         step=run.own_step,
-        run_step=None if spec.is_custom else stored.step,
+        run_step=None if spec.is_custom else max(stored.step, history.progress),
         steps_total=0 if spec.is_custom else spec.train.steps,
         unit="record" if spec.privacy else spec.model.unit,
         curve=(await read_curve(stored.disk)).summary(),
@@ -87,13 +108,23 @@ async def read_stored_node(home: Home, run: PastRun) -> MonitoredNode:
         export = f"gossamer run    {export}"  # Only a running node can rebuild these weights.
     return MonitoredNode(
         history.members.get(history.own_peer, KnownMember()).name or "this node",
-        "finished" if stored.is_finished else "stopped",
+        phase,
         status,
         curves=history.curves,
-        actions=[] if spec.probes_weights else chat_actions(spec),
-        export=home.adapt_commands(export),
+        actions=[] if spec.probes_weights else chat_actions(spec, chats=await _chats(home, run)),
+        export=export,
+        examples=len(await read_examples(stored.disk)),
         is_stored=True,
     )
+
+
+async def _chats(home: Home, run: PastRun) -> bool:
+    folder = home.run_folder(run.id)
+    if not (isinstance(run.spec.model, HuggingFaceSpec) and has_base(run.spec, folder)):
+        return False
+    has_conversations = (await read_trained_data(LocalDisk(folder))).is_chat_run(run.spec)
+    base = await stored_pretrained(home, run)
+    return chats_after(run.spec, base, folder / FOLDER, has_conversations=has_conversations)
 
 
 class StoredSource:
@@ -105,6 +136,9 @@ class StoredSource:
     async def poll(self) -> Sequence[MonitoredNode]:
         return [self._node]
 
+    async def status(self) -> NodeStatus:
+        return self._node.status or EMPTY_STATUS
+
     async def generate_sample(self, count: int) -> None:
         return None
 
@@ -114,7 +148,7 @@ class StoredChat:
 
     def __init__(self, home: Home, run: PastRun, config: NodeConfig) -> None:
         self._home = home
-        self._load = partial(load_last_result, home, run, None, config, with_base=True)
+        self._load = partial(load_last_result, home, run, None, config, with_base=True, must_chat=False)
         self._model: LoadedModel | None = None
 
     async def chat(self, request: Chat) -> Streamed:

@@ -7,11 +7,11 @@ from collections.abc import Callable, Iterator, Sequence
 
 import structlog
 
-from gossamer.common.coverage import WHOLE_RUN, apart_text, coverage_text
 from gossamer.common.formatting import percent, pluralize
 from gossamer.common.system import shell, terminal
 from gossamer.gossip.presence.names import member_label
 from gossamer.node.daemon.monitoring.logs import announce
+from gossamer.node.description.rows import epochs_read, result_rows, warning_rows
 from gossamer.node.home.config import NodeConfig
 from gossamer.node.result.examples import Example
 from gossamer.node.status import (
@@ -118,17 +118,11 @@ class RunSummary:
         done = [f"{pluralize(min(status.step, status.steps_total), 'step')} here"]
         done += [] if merge is None else [pluralize(merge.height, "merge")]
         rows = [("finished", f'the run "{status.run_name}" is complete: {", ".join(done)}')]
-        rows += [("early", f"it stopped because {status.stop_reason}")] if status.stop_reason else []
-        rows += result.rows() if result else []
-        if after is None and status.pause is not None and not status.is_keeper:
-            text = "the final model is not measured during a pause; to measure it: gossamer resume"
-            rows.append(("paused", self._adapt_commands(text)))
-        epochs, missing = _epochs_read(status), status.contributions and status.contributions.finished_without
-        if self._spec.shared_data and status.reading:
-            epochs = {WHOLE_RUN: status.reading.epochs}
-        rows += [("read", coverage_text(epochs.items()))] if epochs else []
-        rows += [("warn", f"this node {apart_text(missing)}")] if missing else []
-        rows += [("warn", self._adapt_commands(problem)) for problem in status.problems]
+        rows += [
+            (row.label, self._adapt_commands(row.text))
+            for row in (*result_rows(status), *warning_rows(status))
+        ]
+        epochs, missing = epochs_read(status), status.contributions and status.contributions.finished_without
         rows += _example_rows(examples) if terminal.is_terminal(sys.stderr) else []
         chat = self._chat_command()
         rows += chat.items() if linger or not self._spec.probes_weights else []
@@ -238,14 +232,6 @@ def _example_rows(examples: Sequence[Example]) -> Iterator[tuple[str, str]]:
         for label, text in texts.items():
             line = " ".join(text.split()) or "(nothing)"
             yield label, line if len(line) <= EXAMPLE_CHARS_MAX else f"{line[: EXAMPLE_CHARS_MAX - 4]} ..."
-
-
-def _epochs_read(status: NodeStatus) -> dict[str, float]:
-    return {
-        "this node" if member.peer == status.peer else member_label(member.peer, member.name): member.epochs
-        for member in (status.contributions.members if status.contributions else ())
-        if member.epochs is not None
-    }
 
 
 def _members(status: NodeStatus) -> list[str]:

@@ -70,7 +70,13 @@ class HistoryRecorder:
                 for peer, member in zip(peers, counted, strict=True)
             ]
         return replace(
-            status, contributions=contributions, peers=peers, tensorboard_dir=str(self._tensorboard_dir)
+            status,
+            contributions=contributions,
+            peers=peers,
+            run_step=None if status.run_step is None else history.progress,
+            problem=history.with_names(status.problem),
+            problems=[*map(history.with_names, status.problems)],
+            tensorboard_dir=str(self._tensorboard_dir),
         )
 
     async def run(self, snapshot: Callable[[], NodeStatus]) -> None:

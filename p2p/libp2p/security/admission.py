@@ -14,7 +14,7 @@ from gossamer.p2p.identity.invite import utc_text
 from gossamer.p2p.identity.swarm_key import EXPIRY_BYTES, KEY_BYTES, UNIX_S_MAX, SwarmKey, Ticket
 from gossamer.p2p.streams.frames import receive_exactly, send_bytes
 
-ADMITTED, EXPIRED = b"\x01", b"\x00"
+ADMITTED, EXPIRED, STOPPING = b"\x01", b"\x00", b"\x02"
 
 
 class Admission:
@@ -28,7 +28,9 @@ class Admission:
         credential: SwarmKey | Ticket,
         wall_time_s: Callable[[], float] | None = None,
         on_admitted: Callable[[SwarmKey], None] = lambda key: None,
+        is_stopping: Callable[[], bool] = lambda: False,
     ) -> None:
+        self._is_stopping = is_stopping
         self.credential = credential
         self._wall_time_s = wall_time_s
         self._on_admitted = on_admitted
@@ -44,6 +46,9 @@ class Admission:
         """Send the key to a dialler that has proved ``ticket``. Raises SwarmKeyMismatch if it is not admitted."""
         if self._wall_time_s is None:
             raise SwarmKeyMismatch("this node admits no newcomers")
+        if self._is_stopping():
+            await send_bytes(secure, STOPPING)
+            raise StreamBroken("this node is stopping, and admits no newcomers")
         now_unix_s = int(self._wall_time_s())
         if ticket.expires_unix_s is not None and now_unix_s >= ticket.expires_unix_s:
             await send_bytes(secure, EXPIRED + now_unix_s.to_bytes(EXPIRY_BYTES, "big"))
@@ -64,6 +69,8 @@ class Admission:
                 f"the invite expired on {utc_text(ticket.expires_unix_s)},"
                 f" and the member's clock shows {utc_text(min(now_unix_s, UNIX_S_MAX))}"
             )
+        if decision == STOPPING:
+            raise StreamBroken("it is stopping, and admits no newcomers")
         if decision != ADMITTED:
             raise MalformedMessage("it sent an invalid answer to the invite")
         key = SwarmKey(await receive_exactly(secure, KEY_BYTES))

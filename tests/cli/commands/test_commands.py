@@ -72,7 +72,7 @@ def test_status_on_one_screen_and_as_json(gossamer: Gossamer, node: FakeNode) ->
     text = gossamer("status").out
     for part in (
         "node-1 (AAAAAAAA)",
-        "step 50 of 100",
+        "50% of the run, 50 steps taken here",
         "loss 2.7500",
         "variance 0.50 -> 1.00",
         "hash 2",

@@ -2,7 +2,8 @@
 
 import pytest
 
-from gossamer.cli.views.status import CELLS_MAX, sparkline, status_lines
+from gossamer.cli.views.status import status_lines
+from gossamer.node.description.texts import CELLS_MAX, sparkline
 from gossamer.node.status import CurvePoint, HeldOutCurve
 from tests.cli.fake_node import status_of
 from tests.node.result.canned import result_of

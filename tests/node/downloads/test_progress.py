@@ -5,9 +5,9 @@ import queue
 import pytest
 from msgspec.structs import replace
 
-from gossamer.cli.views.status import arrival_text
 from gossamer.node.daemon.dashboard.scene import _doing
 from gossamer.node.daemon.monitoring.progress_log import progress_text
+from gossamer.node.description.texts import arrival_text
 from gossamer.node.downloads import progress
 from gossamer.node.downloads.progress import WINDOW_S, TimeLeft, logging_growth
 from gossamer.node.status import EMPTY_STATUS, WeightsDownload

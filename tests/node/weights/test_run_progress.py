@@ -60,8 +60,8 @@ async def test_a_member_that_returns_shows_the_progress_of_the_run(autojump_cloc
         assert status.run_step == pytest.approx(world.machines[0].node.step, abs=3)
     scene = scene_of([MonitoredNode("me", status.phase, status)])
     assert progress_percent(status) == scene.step == status.run_step
-    assert scene.progress == f"step {status.run_step} of 100"
-    assert scene.progress in progress_text(status)
+    assert scene.progress == f"{status.run_step}% of the run, {status.step} steps taken here"
+    assert f"step {status.run_step} of 100" in progress_text(status)
     assert f"step {status.run_step}/100" in line_of(status)
 
 

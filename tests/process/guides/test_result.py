@@ -67,7 +67,9 @@ def read_result(page):
     page.get_by_role("button", name="Ask").click()
     page.wait_for_selector("#compare .stop", state="hidden")
     assert page.get_by_role("button", name="Pause").count() == 0
-    return tuple(page.locator("#result dd").all_inner_texts()), page.locator(".answer").all_text_contents()
+    return tuple(page.locator(".figures dd").inner_text().split(" → ")), page.locator(
+        ".answer"
+    ).all_text_contents()
 
 
 async def printed_url(log):
@@ -108,12 +110,12 @@ def test_every_place_shows_the_losses_and_answers_of_transformers(members):
         invite = json.loads(gossamer("invite", "--home", "ada", "--json").stdout)["invite"]
         url = output("dashboard", "--home", "ada")["control_url"]
         with browser() as chromium, window(chromium, url) as page:
-            page.wait_for_selector("#waiting")
+            page.wait_for_selector("#state .row-ready")
             assert page.locator("#result").is_hidden()
             with bo.running(invite, "--no-linger", *MEMBER, verb="join"):
                 assert bo.process.wait(WAIT_S_MAX) == 0
             bits["dashboard"], answers = read_result(page)
-            export = shlex.split(page.locator("#result code").inner_text())[1:]
+            export = shlex.split(page.locator(".export code").inner_text())[1:]
         summary = trio.run(logged, ada, "run finished")
         shown["summary"] = f"{summary['loss_before']:.4f}", f"{summary['loss_after']:.4f}"
         shown["status"] = losses_in(gossamer("status", "--home", "ada").stdout)
@@ -128,7 +130,7 @@ def test_every_place_shows_the_losses_and_answers_of_transformers(members):
         url = trio.run(printed_url, log)
         with browser() as chromium, window(chromium, url) as page:
             bits["dashboard, stopped"], stored_answers = read_result(page)
-            assert shlex.split(page.locator("#result code").inner_text())[1:] == export
+            assert shlex.split(page.locator(".export code").inner_text())[1:] == export
             assert main(export) == 0
         server.send_signal(signal.SIGINT)
         assert server.wait(WAIT_S_MAX) == 0, log.read_text()

@@ -1,80 +1,72 @@
-// The answers of the base and the tuned model side by side, to a typed question or a held-out one.
+// The output of the base and the tuned model side by side, for a typed question or beginning, or a held-out one.
 
-import { withCommands } from "./details.js";
-import { element } from "./text.js";
+import { setWithCommands } from "./details.js";
+import { element, isUsable, keepingFocus, setUsable } from "./text.js";
 import { NO_ANSWER, post } from "./token.js";
 
 const SIDES = ["base", "tuned"];
 const ENDINGS = { length: "Cut off at the length limit.", context: "Cut off: the context is full." };
 const EMPTY = "The model wrote nothing.";
-const QUESTIONS = {
-  title: "Ask both models",
-  hint: "Type a question",
-  submit: "Ask",
-  base: "Base model",
-  tuned: "Tuned model",
+const HINTS = {
+  chat: "Type a question",
+  sample: "Type the beginning of a text",
+  "chat,sample": "Type a question, or the beginning of a text",
 };
-const TEXTS = {
-  title: "Continue a text",
-  hint: "Type its beginning",
-  submit: "Continue",
-  base: "Random weights",
-  tuned: "Trained model",
-};
+const EXAMPLE_WEIGHTS = { base: "the weights before training", tuned: "the weights that the result describes" };
 
 export class Comparison {
   constructor(section) {
     this.section = section;
     this.find = (selector) => section.querySelector(selector);
     this.input = this.find("input");
+    this.submits = [...section.querySelectorAll("form [value]")];
     /** The AbortController of the question that is being answered. */
     this.asking = null;
-    this.wantsExamples = true;
+    /** Identifies the examples that are shown or offered. */
+    this.examples = "";
     this.find("form").addEventListener("submit", (event) => {
       event.preventDefault();
-      if (!this.asking && this.input.value.trim()) this.ask(this.input.value);
+      const button = event.submitter?.hidden ? this.submits.find((each) => !each.hidden) : event.submitter;
+      if (isUsable(button) && this.input.value.trim()) this.ask(button.value, this.input.value);
     });
     this.find(".stop").addEventListener("click", () => this.asking.abort());
-    addEventListener("token", () => {
-      this.wantsExamples = true;
-      this.say(".remark", "");
-    });
+    this.find(".reveal").addEventListener("click", ({ target }) => isUsable(target) && this.loadExamples());
   }
 
-  show({ actions, result }) {
-    this.section.hidden = !actions.includes("chat");
-    const words = actions.includes("continue-text") ? TEXTS : QUESTIONS;
-    this.input.placeholder = words.hint;
-    const labels = {
-      h2: words.title,
-      "form button": words.submit,
-      ".base h3": words.base,
-      ".tuned h3": result ? words.tuned : `${words.tuned} so far`,
-    };
-    for (const [selector, text] of Object.entries(labels)) {
-      if (this.find(selector).textContent !== text) this.find(selector).textContent = text;
-    }
-    if (!result) {
-      this.wantsExamples = true;
-      this.find(".examples").hidden = true;
-    } else if (this.wantsExamples && !this.section.hidden) this.loadExamples();
+  show(scene, mayAct) {
+    for (const button of this.submits) button.hidden = !scene.actions.includes(button.value);
+    const offered = this.submits.filter((button) => !button.hidden).map((button) => button.value);
+    this.section.hidden = !offered.length;
+    this.input.placeholder = HINTS[offered.join()] ?? "";
+    this.mayAct = mayAct;
+    this.setAsking(this.asking);
+    if (mayAct && this.find(".remark").textContent === NO_ANSWER) this.say(".remark", "");
+    const examples = scene.examples ? JSON.stringify([scene.examples, scene.figures]) : "";
+    if (!mayAct || examples === this.examples) return;
+    this.examples = examples;
+    this.find(".examples").hidden = true;
+    // Someone may be looking over the user's shoulder.
+    this.find(".reveal").hidden = !(examples && scene.has_privacy);
+    if (examples && !scene.has_privacy) this.loadExamples();
   }
 
   async loadExamples() {
-    this.wantsExamples = false;
     try {
       const examples = await (await post("chat-examples")).json();
       const buttons = examples.map((example) => {
         const button = element("button", example.question);
-        button.title = example.question;
+        Object.assign(button, { title: example.question, dir: "auto" });
         button.addEventListener("click", () => this.showExample(example));
         return button;
       });
-      const title = examples[0]?.is_continuation ? "Held-out texts" : "Held-out questions";
-      this.find(".examples").replaceChildren(element("small", title), ...buttons);
-      this.find(".examples").hidden = !examples.length;
+      keepingFocus(this.find(".held-out"), () => {
+        this.find(".examples").replaceChildren(element("small", "Examples"), ...buttons);
+        this.find(".examples").hidden = false;
+        this.find(".reveal").hidden = true;
+      });
       if (examples.length && !this.input.value) this.showExample(examples[0]);
     } catch (error) {
+      this.examples = "";
       this.say(".remark", error.message);
     }
   }
@@ -82,18 +74,21 @@ export class Comparison {
   showExample({ question, expected, before, after, is_continuation: continues }) {
     if (this.asking) return;
     this.input.value = question.replaceAll("\n", " ");
-    for (const [side, text] of Object.entries({ base: before, tuned: after })) this.fill(side, text, text ? "" : EMPTY);
-    this.say(".remark", expected && `The ${continues ? "continuation" : "answer"} in your data: ${expected}`);
+    for (const [side, text] of Object.entries({ base: before, tuned: after })) {
+      this.fill(side, text, source(EXAMPLE_WEIGHTS[side], text ? "" : EMPTY));
+    }
+    const label = `The ${continues ? "continuation" : "answer"} in your data: `;
+    this.find(".remark").replaceChildren(...(expected ? [label, element("bdi", expected)] : []));
   }
 
-  async ask(question) {
+  async ask(action, question) {
     const unfinished = new Set(SIDES);
     this.setAsking(new AbortController());
     const { signal } = this.asking;
     this.say(".remark", "");
     for (const side of SIDES) this.fill(side, "", "Waiting for the model…");
     try {
-      for await (const part of lines(await post("chat", { body: question, signal }))) {
+      for await (const part of lines(await post(action, { body: question, signal }))) {
         this.add(part);
         if (part.error || part.finish_reason) unfinished.delete(part.side);
       }
@@ -104,16 +99,18 @@ export class Comparison {
     this.setAsking(null);
   }
 
-  add({ side, text, error, finish_reason: reason }) {
+  add({ side, text, error, finish_reason: reason, weights }) {
     const answer = this.find(`.${side} .answer`);
-    if (text) answer.append(text);
-    if (text || error || reason) this.say(`.${side} .note`, error ?? (answer.textContent ? ENDINGS[reason] : EMPTY));
+    // A letter and its marks may arrive apart, and are shaped together only within one text node.
+    if (text) answer.textContent += text;
+    const ending = reason && source(weights, answer.textContent ? ENDINGS[reason] : EMPTY);
+    if (text || error || reason) this.say(`.${side} .note`, error ?? ending);
   }
 
   setAsking(controller) {
     this.asking = controller;
-    for (const button of this.section.querySelectorAll("button:not(.stop)")) button.disabled = Boolean(controller);
-    this.find(".stop").hidden = !controller;
+    for (const button of [...this.submits, this.find(".reveal")]) setUsable(button, this.mayAct && !controller);
+    keepingFocus(this.find("form"), () => (this.find(".stop").hidden = !controller));
   }
 
   fill(side, text, note) {
@@ -122,9 +119,11 @@ export class Comparison {
   }
 
   say(selector, text) {
-    this.find(selector).replaceChildren(...(text ? withCommands(text) : []));
+    setWithCommands(this.find(selector), text ?? "");
   }
 }
+
+const source = (weights, ending = "") => `From ${weights}. ${ending}`.trim();
 
 /** Yield the lines of JSON in `response` as they arrive. */
 async function* lines(response) {

@@ -1,7 +1,8 @@
-// The buttons that pause the node and show its invite.
+// The buttons that start, pause and finish the run, and show its invite.
 
-import { withCommands } from "./details.js";
-import { post } from "./token.js";
+import { setWithCommands } from "./details.js";
+import { isUsable, keepingFocus, setUsable } from "./text.js";
+import { NO_ANSWER, post } from "./token.js";
 
 const AUDIENCES = {
   anyone: "It works for anyone on the internet.",
@@ -12,18 +13,20 @@ const AUDIENCES = {
 };
 
 const find = (selector) => document.querySelector(selector);
+const buttons = [...document.querySelectorAll("#controls button")];
+let commands = {};
 
 function say(text) {
   find("#notice").hidden = !text;
-  find("#notice").replaceChildren(...withCommands(text));
+  setWithCommands(find("#notice"), text);
 }
 
 /** Return the node's answer, or show why there is none and return null. */
 async function send(action) {
   try {
-    const response = await post(action);
-    say("");
-    return await response.json();
+    const answer = await (await post(action)).json();
+    say(answer.notice ?? "");
+    return answer;
   } catch (error) {
     say(error.message);
     return null;
@@ -34,16 +37,16 @@ async function showInvite() {
   const answer = await send("invite");
   if (!answer) return;
   const notes = [`Valid until ${new Date(1000 * answer.expires_unix_s).toLocaleString()}.`, AUDIENCES[answer.audience]];
-  if (answer.secret) notes.push("It contains the swarm key, so send it over a private channel.");
-  if (answer.audience !== "anyone") notes.push("To reach more people, follow the advice of: gossamer invite");
-  find("#invite code").textContent = answer.invite;
-  find("#invite .note").replaceChildren(...withCommands(notes.join(" ")));
+  if (answer.secret) notes.push("It admits whoever has it, so send it over a private channel.");
+  if (answer.audience !== "anyone") notes.push(`To reach more people, follow the advice of: ${commands.invite}`);
+  find("#invite .command").textContent = `gossamer join "${answer.invite}"`;
+  setWithCommands(find("#invite .note"), notes.join(" "));
   find("#copy").textContent = "Copy";
   find("#invite").showModal();
 }
 
 async function copyInvite() {
-  const invite = find("#invite code");
+  const invite = find("#invite .command");
   getSelection().selectAllChildren(invite);
   try {
     await navigator.clipboard.writeText(invite.textContent);
@@ -53,18 +56,24 @@ async function copyInvite() {
   }
 }
 
-/** `offered` lists the actions that make sense now. */
-export function showControls(offered) {
-  for (const button of document.querySelectorAll("#controls button")) {
-    button.hidden = !offered.includes(button.dataset.action);
-  }
+/** Show the buttons that make sense in `scene`. They work only if the page `mayAct`. */
+export function showControls(scene, mayAct) {
+  commands = scene.commands;
+  keepingFocus(find("#controls"), () => {
+    for (const button of buttons) button.hidden = !scene.actions.includes(button.dataset.action);
+  });
+  if (buttons.some((button) => isUsable(button) !== mayAct) || find("#notice").textContent === NO_ANSWER) say("");
+  for (const button of buttons) setUsable(button, mayAct);
 }
 
-addEventListener("token", () => say(""));
-for (const button of document.querySelectorAll("#controls button")) {
+const DIALOGS = { invite: showInvite, finish: () => find("#finish").showModal() };
+for (const button of buttons) {
   const { action } = button.dataset;
-  button.addEventListener("click", action === "invite" ? showInvite : () => send(action));
+  button.addEventListener("click", () => isUsable(button) && (DIALOGS[action] ?? send)(action));
 }
+for (const button of document.querySelectorAll("dialog .close")) {
+  button.addEventListener("click", () => button.closest("dialog").close());
+}
+find("#confirm").addEventListener("click", () => send("finish"));
 find("#copy").addEventListener("click", copyInvite);
-find("#close").addEventListener("click", () => find("#invite").close());
-find("#invite").addEventListener("close", () => (find("#invite code").textContent = ""));
+find("#invite").addEventListener("close", () => (find("#invite .command").textContent = ""));

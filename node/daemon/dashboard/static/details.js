@@ -1,4 +1,4 @@
-// The text panels: progress, result, problems, logged values, contributions, traffic, sample output and nodes.
+// The text panels: progress, the node's rows, logged values, contributions, traffic, sample output and nodes.
 
 import { path } from "./chart.js";
 import { bytes, count, duration, element, loss, shape, speed } from "./text.js";
@@ -24,63 +24,49 @@ export function showHead(scene) {
   const { step, steps_total: total } = scene;
   find("#run").textContent = scene.run || "Gossamer";
   find("#phase").textContent = scene.doing ? `${scene.phase}: ${scene.doing}` : scene.phase;
-  const facts = [scene.phase !== "finished" && scene.progress, scene.remaining, scene.stop_reason, scene.model, scene.private && "private"];
-  facts.push(...scene.stewards, scene.is_stored ? "the node is stopped" : `up ${duration(scene.uptime_s)}`);
+  const facts = [scene.progress, scene.remaining, scene.model, scene.private && "private"];
+  facts.push(scene.is_stored ? "the node is stopped" : `up ${duration(scene.uptime_s)}`);
   find("#facts").textContent = facts.filter(Boolean).join(" · ");
   // A run can finish before its last step.
   const done = scene.phase === "finished" ? 1 : total ? Math.min(1, step / total) : 0;
   find("#progress").hidden = scene.unit === "step"; // A user's own loop has no known length.
+  find("#progress").ariaValueNow = Math.floor(100 * done);
   find("#progress div").style.transform = `scaleX(${done})`;
   document.title = `${scene.run || "Gossamer"}: ${scene.phase}`;
 }
 
-export const withCommands = (text) => text.split(COMMAND).map((part, at) => (at % 2 ? element("code", part) : part));
+const withCommands = (text) => text.split(COMMAND).map((part, at) => (at % 2 ? element("code", part) : part));
 
-const capitalized = (text) => text.charAt(0).toUpperCase() + text.slice(1);
-
-function setText(selector, text) {
-  if (find(selector).textContent !== text) find(selector).textContent = text;
+/** One click selects a suggested command. An unchanged text is left alone, so that it is announced only once. */
+export function setWithCommands(parent, text) {
+  if (parent.textContent !== text) parent.replaceChildren(...(text ? withCommands(text) : []));
 }
 
-export function showResult({ result, export: commands, contributors }) {
-  find("#result").hidden = !result;
-  if (!result) return;
-  find("#result").className = result.verdict;
-  const [verdict, ...evidence] = result.verdict_text.split(": ");
-  setText("#result .verdict", capitalized(verdict));
-  find("#result dl").hidden = result.loss_after === null;
-  // These have the same digits as the summary and the model card, however small they are.
-  const figure = result.bits_per_byte_after === null ? "loss" : "bits_per_byte";
-  setText("#result dt", figure === "loss" ? "held-out loss before" : "bits per byte before");
-  setText("#result .before", result[`${figure}_before`]?.toFixed(4) ?? "–");
-  setText("#result .after", result[`${figure}_after`]?.toFixed(4) ?? "–");
-  const findings = result.findings.map(({ label, text }) => `${label}: ${text}`);
-  const shares = !contributors.length && result.members_text;
-  const { choice_text: choice, forgetting_text: forgetting, alone_text: alone } = result;
-  const notes = [evidence.join(": "), ...findings, choice, forgetting, shares, alone].filter(Boolean);
-  update(find("#result ul"), notes.map((text) => element("li", `${capitalized(text.replaceAll("+/-", "±"))}.`)));
-  find("#result .export").hidden = !commands;
+/** Show each of the node's rows in the section for its kind, as the terminal words it. */
+export function showRows({ rows, verdict, figures, export: commands }) {
+  for (const section of document.querySelectorAll("[data-kind]")) {
+    const items = rows.filter((row) => row.kind === section.dataset.kind).map(rowItem);
+    section.hidden = !items.length;
+    update(section.querySelector(".rows"), items);
+  }
+  find("#result").className = verdict;
+  update(find("#result .figures"), figures.map(figureItem));
+  find("#result .export").hidden = !(commands && verdict);
   update(find("#result .export p"), commands.split("    ").map((command) => element("code", command)));
 }
 
-/** Show what to do while training is on hold. */
-export function showWaiting(text) {
-  find("#waiting").hidden = !text;
-  const item = element("li");
-  item.append(...withCommands(text ?? ""));
-  update(find("#waiting ul"), [item]);
+function rowItem({ label, text }) {
+  const [item, value] = [element("div", "", `row-${label}`), element("dd")];
+  value.append(...withCommands(text));
+  item.append(element("dt", label), value);
+  return item;
 }
 
-/** Show the problems. One click selects a suggested command. */
-export function showProblems(problems, severalNodes) {
-  find("#problems").hidden = !problems.length;
-  const items = problems.map(({ name, text }) => {
-    const item = element("li");
-    item.append(severalNodes ? `${name}: ` : "");
-    item.append(...withCommands(text));
-    return item;
-  });
-  update(find("#problems ul"), items);
+function figureItem({ label, before, after, verdict }) {
+  const [item, values] = [element("div", "", verdict), element("dd")];
+  values.append(element("span", before && `${before} → `, "before"), element("span", after, "after"));
+  item.append(element("dt", label), values);
+  return item;
 }
 
 export function showText(text, at_s) {
@@ -93,9 +79,8 @@ export function showText(text, at_s) {
 /** Return a cell with a member's label, whose short peer id is less prominent than its name. */
 function nameCell({ key, name }) {
   const id = ` (${key.slice(-8)})`;
-  if (!name.endsWith(id)) return element("td", name);
-  const cell = element("td", name.slice(0, -id.length));
-  cell.append(element("span", id, "peer-id"));
+  const [cell, hasId] = [element("td"), name.endsWith(id)];
+  cell.append(element("bdi", hasId ? name.slice(0, -id.length) : name), element("span", hasId ? id : "", "peer-id"));
   return cell;
 }
 
@@ -118,23 +103,20 @@ export function showContributions(scene, colours) {
   update(find("#contributions tbody"), rows);
 }
 
-export function showNodes({ dots, links, unit, steps_total: total }) {
+export function showNodes({ dots, links, unit }) {
   find("#nodes .speed").textContent = `${unit}s/s`;
   const rows = dots.map((dot) => {
     const row = element("tr");
     const name = nameCell(dot);
     if (dot.problem) name.append(element("small", dot.problem));
-    row.append(name, element("td", dot.state, dot.health), element("td", connections(dot, links)));
+    row.append(name, element("td", dot.state, dot.health), element("td", connections(dot, links), "wide"));
     const moved = dot.watched ? [speed(dot.speed ?? 0), bytes(dot.sent ?? 0), bytes(dot.received ?? 0)] : ["", "", ""];
-    row.append(element("td", steps(dot.step ?? 0, total), "number"), element("td", loss(dot.loss), "number"));
+    row.append(element("td", count(dot.step ?? 0), "number"), element("td", loss(dot.loss), "number"));
     row.append(...moved.map((text) => element("td", text, "number wide")));
     return row;
   });
   update(find("#nodes tbody"), rows);
 }
-
-/** Steps beyond the planned ones are counted separately. */
-const steps = (step, total) => (total && step > total ? `${count(total)} +${count(step - total)}` : count(step));
 
 function connections(dot, links) {
   const own = links.filter((link) => link.a === dot.key || link.b === dot.key);

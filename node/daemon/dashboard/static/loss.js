@@ -37,7 +37,7 @@ class LossChart {
   }
 
   draw() {
-    if (!this.curves.length) {
+    if (!this.curves.length || this.section.hidden) {
       this.title.textContent = this.unit === "step" ? "no data yet: report it with swarm.log(loss=...)" : "no data yet";
       this.svg.replaceChildren();
       this.legend.replaceChildren();
@@ -110,12 +110,8 @@ export class TrainingLoss extends LossChart {
   points = new Map();
   mergeSteps = [];
 
-  add({ everything, curves, merge_steps: mergeSteps }) {
-    if (everything) this.points.clear();
-    for (const [key, added] of Object.entries(curves)) {
-      const known = this.points.get(key) ?? { step: [], loss: [] };
-      this.points.set(key, { step: known.step.concat(added.step), loss: known.loss.concat(added.loss) });
-    }
+  add({ curves, merge_steps: mergeSteps }) {
+    this.points = new Map(Object.entries(curves));
     this.mergeSteps = mergeSteps;
   }
 
@@ -124,6 +120,7 @@ export class TrainingLoss extends LossChart {
   }
 
   show(scene, colours, last) {
+    this.section.hidden = scene.has_privacy;
     // A member that left long ago is only among the contributors.
     const members = new Map([...scene.contributors, ...scene.dots].map((member) => [member.key, member]));
     this.curves = [...this.points].map(([key, points]) => {
@@ -156,12 +153,12 @@ export class TrainingLoss extends LossChart {
 }
 
 export class HeldOutLoss extends LossChart {
-  show({ held_out: heldOut, unit, result }, last) {
+  show({ held_out: heldOut, unit, figures, has_privacy: hasPrivacy }, last) {
     const points = heldOut?.points ?? [];
     this.section.hidden = !points.length;
     const [step, values] = [points.map((point) => point.step), points.map((point) => point.loss)];
     this.curves = points.length ? [{ step, loss: values, colour: "var(--ink)", dotted: true }] : [];
-    Object.assign(this, { heldOut, unit, result, last, best: heldOut?.best_is_clear ? heldOut.best : null });
+    Object.assign(this, { heldOut, unit: hasPrivacy ? "token" : unit, figures, last, best: heldOut?.best_is_clear ? heldOut.best : null });
     this.draw();
   }
 
@@ -180,7 +177,7 @@ export class HeldOutLoss extends LossChart {
     const entry = legendEntry(step === null ? `latest ${text(shown)}${rising ? ", rising" : ""}` : text(shown));
     const first = points.length > 1 ? [legendEntry(text(points[0]))] : [];
     // The result covers all held-out data. The ends of this curve would be a second, different pair of losses.
-    const ends = this.result?.loss_after == null ? [...first, entry] : step === null ? [] : [entry];
+    const ends = !this.figures.length ? [...first, entry] : step === null ? [] : [entry];
     this.legend.replaceChildren(...ends, ...(best ? [legendEntry(`best ${text(best)}`, "", "best")] : []));
     this.title.textContent = step === null ? `on a sample of ${plural(size, this.unit)}` : `at step ${count(shown.step)}`;
   }

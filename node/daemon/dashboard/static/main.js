@@ -1,30 +1,31 @@
-// Subscribes to the node's server-sent events and updates the panels.
+// Updates the panels from the node's events.
 
 import { Comparison } from "./compare.js";
 import { showControls } from "./controls.js";
 import {
   LoggedValues,
+  setWithCommands,
   showContributions,
   showHead,
   showNodes,
-  showProblems,
-  showResult,
+  showRows,
   showText,
-  showWaiting,
   Traffic,
-  withCommands,
 } from "./details.js";
+import { follow } from "./feed.js";
 import { HeldOutLoss, TrainingLoss } from "./loss.js";
 import { Swarm } from "./swarm.js";
+import { hasToken } from "./token.js";
 
-const RETRY_MS = 2000;
-/** The node normally sends an event every second. */
-const SILENT_MS = 30000;
 const COLOURS = 8;
-const GONE =
-  "The node is not responding. This is its last known state. If it has stopped, see its result with: gossamer dashboard";
-const REFUSED =
-  "The dashboard is open in too many windows, or its URL has changed. To get the URL, run: gossamer dashboard";
+/** Why the page cannot act, and what to type. */
+const OBSTACLES = {
+  gone: ({ run, dashboard }) =>
+    `The node is not responding, and this is its last known state. To resume the run: ${run}\n` +
+    `To see its result, or to find a node that now has another address: ${dashboard}`,
+  refused: ({ dashboard }) => `The dashboard is open in too many browsers, or its address has changed. To open it: ${dashboard}`,
+  locked: ({ dashboard }) => `The buttons and the chat need a new permission whenever the node starts. To give it: ${dashboard}`,
+};
 
 /** The members' colours, in order of appearance. */
 const colours = {
@@ -45,57 +46,40 @@ const [training, heldOut] = [new TrainingLoss(part("loss")), new HeldOutLoss(par
 const logged = new LoggedValues(part("logged"));
 const comparison = new Comparison(part("compare"));
 
-function show(message) {
-  const { scene, at_s: at } = message;
-  setConnected(true);
-  training.add(message);
+/** The latest event. Until the first, the page does not know the node's home. */
+let latest = { scene: { actions: [], commands: { run: "gossamer run", dashboard: "gossamer dashboard" } } };
+
+function show(event) {
+  const { scene, at_s: at } = (latest = event);
+  showAccess(null);
+  training.add(event);
   colours.learn(scene);
-  document.body.classList.toggle("finished", Boolean(scene.result));
+  document.body.classList.toggle("finished", Boolean(scene.verdict));
   document.body.classList.toggle("stored", scene.is_stored);
   showHead(scene);
-  showResult(scene);
-  comparison.show(scene);
-  showControls(scene.actions);
-  showWaiting(scene.waiting);
-  showProblems(scene.problems, scene.dots.filter((dot) => dot.watched).length > 1);
+  showRows(scene);
   swarm.show(scene, colours);
   const lastStep = Math.max(1, training.lastStep(), scene.held_out?.points.at(-1)?.step ?? 0);
   training.show(scene, colours, lastStep);
   heldOut.show(scene, lastStep);
   logged.show(scene);
   showContributions(scene, colours);
-  showText(message.text, at);
+  showText(event.text, at);
   traffic.show(scene, at);
   showNodes(scene);
 }
 
-function setConnected(connected) {
-  document.body.classList.toggle("stale", !connected);
-  part("lost").hidden = connected;
+/** `lost` says why no events arrive, if none do. */
+function showAccess(lost) {
+  const { scene, instance } = latest;
+  const obstacle = lost ?? (scene.actions.length && !hasToken(instance) ? "locked" : null);
+  document.body.classList.toggle("stale", Boolean(lost));
+  if (lost) [document.title, part("phase").textContent] = ["Gossamer: not responding", "not responding"];
+  part("lost").hidden = !obstacle;
+  setWithCommands(part("lost"), obstacle ? OBSTACLES[obstacle](scene.commands) : "");
+  showControls(scene, !obstacle);
+  comparison.show(scene, !obstacle);
 }
 
-function follow() {
-  const events = new EventSource("events");
-  let silence;
-  const listen = () => {
-    clearTimeout(silence);
-    silence = setTimeout(lose, SILENT_MS);
-  };
-  const lose = () => {
-    clearTimeout(silence);
-    // EventSource keeps retrying if the server is unreachable, but closes if the server rejects the request.
-    part("lost").replaceChildren(...withCommands(events.readyState === EventSource.CLOSED ? REFUSED : GONE));
-    setConnected(false);
-    events.close();
-    document.title = "Gossamer: not responding";
-    setTimeout(follow, RETRY_MS);
-  };
-  events.onmessage = (event) => {
-    listen();
-    show(JSON.parse(event.data));
-  };
-  events.onerror = lose;
-  listen();
-}
-
-follow();
+addEventListener("token", () => document.body.classList.contains("stale") || showAccess(null));
+follow(show, showAccess);

@@ -85,7 +85,10 @@ export class Swarm {
   }
 }
 
-const cut = (name) => (name.length > NAME_MAX ? `${name.slice(0, NAME_MAX - 1)}…` : name);
+function cut(name) {
+  const letters = [...new Intl.Segmenter().segment(name)].map(({ segment }) => segment);
+  return letters.length > NAME_MAX ? `${letters.slice(0, NAME_MAX - 1).join("")}…` : name;
+}
 
 /** Lay out the dots in rings. Members are equals, so none is in the center. */
 function placed(dots, width) {

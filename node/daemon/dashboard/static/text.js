@@ -50,3 +50,19 @@ export function shape(tag, attributes = {}, text = "") {
   made.textContent = text;
   return made;
 }
+
+/** Unlike `disabled`, this leaves the keyboard's focus on the button. */
+export function setUsable(button, isUsable) {
+  button.ariaDisabled = String(!isUsable);
+}
+
+export const isUsable = (button) => button.ariaDisabled !== "true";
+
+/** Run `change`. If that hides the focused control, move the focus to the first that is left in `group`. */
+export function keepingFocus(group, change) {
+  const focused = document.activeElement;
+  change();
+  if (group.contains(focused) && !focused.checkVisibility()) {
+    ([...group.querySelectorAll("button, input")].find((each) => each.checkVisibility()) ?? group).focus();
+  }
+}

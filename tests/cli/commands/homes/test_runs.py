@@ -90,8 +90,9 @@ def test_dashboard_serves_the_run_on_disk_until_a_node_starts(gossamer, home, mo
     monkeypatch.setattr(stored_run, "NODE_POLL_S", 0.01)
     with contextlib.ExitStack() as stack:
         assert "a node has started" in gossamer("dashboard", "--serve").err
-    assert (scene["phase"], scene["result"], scene["actions"]) == ("stopped", None, [])
-    assert scene["progress"].startswith("step 30 of")
+    assert (scene["phase"], scene["verdict"]) == ("stopped", "")
+    assert scene["progress"].endswith("of the run, 30 steps taken here")
+    assert any(row["label"] == "next" and "gossamer run" in row["text"] for row in scene["rows"])
 
 
 def test_without_a_node_status_shows_the_run_on_disk_and_keeps_its_exit_code(gossamer):

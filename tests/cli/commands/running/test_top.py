@@ -107,12 +107,12 @@ def test_screen_shows_status_history_and_members() -> None:
     for part in (
         "q to quit",
         "node-1 (AAAAAAAA)",
-        "step 50 of 100",
+        "50% of the run, 50 steps taken here",
         "loss 3.4100",
         "4.0000 .. 3.4100 in 59s",
         "1.0 MiB/s up",
         "512.0 KiB/s down",
-        "2 alive   1 connected",
+        "2 training   1 connected",
         "BBBBBBBB",
     ):
         assert part in text
@@ -123,7 +123,7 @@ def test_suspect_members_are_listed_first() -> None:
     lines = drawn([status_of(0, peers=members)])
     (head,) = [number for number, line in enumerate(lines) if line.startswith("peer")]
     assert lines[head + 1].split()[:3] == ["00000002", "suspect", "no"]
-    assert "2 alive, 1 suspect   2 connected" in "\n".join(lines)
+    assert "2 training, 1 suspect   2 connected" in "\n".join(lines)
 
 
 @pytest.mark.parametrize(("width", "height"), [(80, 24), (80, 12), (200, 60), (64, 24)])
@@ -169,7 +169,7 @@ def test_plain_line_format() -> None:
         snapshot = history.add(status)
     assert snapshot_line(snapshot) == (
         " 1m17s  training  step 50/100  loss 3.9800  12,345 bytes/s  1 peer  up 2.0 MiB  down 1.0 MiB"
-        "  1.0 MiB/s up  512.0 KiB/s down  2 alive"
+        "  1.0 MiB/s up  512.0 KiB/s down  2 training"
     )
 
 

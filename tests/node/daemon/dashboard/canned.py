@@ -107,11 +107,13 @@ class EchoModel:
         while question == "endless":
             await trio.sleep(self.PART_S)
             await send(ChatPart(text="."))
-        return ChatReply(context=64)
+        return ChatReply(context=64, which="base" if side == "base" else "anchor")
 
 
 @contextlib.contextmanager
-def running_dashboard(subject: DashboardSource, actions: Actions | None = None) -> Iterator[str]:
+def running_dashboard(
+    subject: DashboardSource, actions: Actions | None = None, port: int = 0, **options: object
+) -> Iterator[str]:
     """Serve a dashboard for the duration of the block, and yield its URL."""
     ready, started, scope = threading.Event(), [], trio.CancelScope()
 
@@ -119,7 +121,7 @@ def running_dashboard(subject: DashboardSource, actions: Actions | None = None) 
         with scope:
             async with trio.open_nursery() as nursery:
                 url = await nursery.start(
-                    partial(serve_dashboard, subject, port=0, key=KEY, actions=actions or {})
+                    partial(serve_dashboard, subject, port=port, key=KEY, actions=actions or {}, **options)
                 )
                 started.append((trio.lowlevel.current_trio_token(), url))
                 ready.set()

@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import contextlib
+import os
 import shutil
 from collections.abc import Iterator
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -49,3 +51,18 @@ def window(browser: Any, url: str, **options: Any) -> Iterator[Any]:
     finally:
         page.close()
     assert messages == []
+
+
+def serious_violations(page: Any) -> list[Any]:
+    """Return what axe-core finds wrong with ``page``, or skip the test if it is missing."""
+    folders = [*filter(None, os.environ.get("NODE_PATH", "").split(os.pathsep)), "node_modules"]
+    files = [file for folder in folders if (file := Path(folder, "axe-core/axe.min.js")).exists()]
+    if not files:
+        pytest.skip("needs axe-core: npm install axe-core")
+    page.evaluate(files[0].read_text(encoding="utf-8"))
+    violations = page.evaluate("axe.run({preload: false})")["violations"]
+    return [
+        (each["id"], [node["html"] for node in each["nodes"]])
+        for each in violations
+        if each["impact"] in ("serious", "critical")
+    ]

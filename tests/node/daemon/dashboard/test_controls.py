@@ -16,7 +16,7 @@ import pytest
 import trio
 
 from gossamer.common.errors import GossamerError
-from gossamer.node.daemon.control.socket import Pause, Resume
+from gossamer.node.daemon.control.socket import Finish, Pause, Resume, Start
 from gossamer.node.daemon.dashboard.access import is_from_own_user
 from gossamer.node.daemon.dashboard.local_node import LocalNodeSource, actions_offered
 from gossamer.node.daemon.monitoring.http_server import BODY_BYTES_MAX, Endpoints
@@ -25,11 +25,18 @@ from gossamer.node.home.disk import LocalDisk
 from gossamer.node.result.comparison import Comparison
 from gossamer.node.result.examples import EXAMPLES_FILE, Example
 from gossamer.node.result.report import run_result
-from gossamer.node.status import PauseStatus
+from gossamer.node.status import FinishVotes, PauseStatus, WaitStatus
 from gossamer.training.spec.run_spec import parse_run_spec
-from tests.cli.fake_node import RECORDS, custom_status, status_of
-from tests.node.daemon.dashboard.canned import CURVE, MARKUP, EchoModel, running_dashboard
-from tests.node.daemon.dashboard.chromium import SECONDS_MAX, browser, window
+from tests.cli.fake_node import PEERS, RECORDS, custom_status, status_of
+from tests.node.daemon.dashboard.canned import (
+    CONTRIBUTIONS,
+    CURVE,
+    MARKUP,
+    EchoModel,
+    member,
+    running_dashboard,
+)
+from tests.node.daemon.dashboard.chromium import SECONDS_MAX, browser, serious_violations, window
 
 INVITE = "gossamer:join/1/abc?key=<b>secret</b>"
 SPEC = parse_run_spec(
@@ -46,7 +53,11 @@ class Node:
     """The handlers behind a dashboard, which record the requests of its buttons."""
 
     def __init__(self):
-        self.requests, self.status, self.refusal = [], status_of(0, model="acme/small with LoRA"), None
+        self.requests, self.status, self.refusal = (
+            [],
+            status_of(0, model="acme/small with LoRA", chats=True),
+            None,
+        )
 
     async def get_status(self, _):
         return self.status
@@ -66,6 +77,14 @@ class Node:
         self.requests.append(request)
         self.status = status_of(0)
 
+    async def start(self, request):
+        self.requests.append(request)
+        self.status = status_of(0)
+
+    async def finish(self, request):
+        self.requests.append(request)
+        return FinishVotes(votes=1, votes_needed=2)
+
     async def invite(self, request):
         self.requests.append(request)
         return {
@@ -80,13 +99,15 @@ class Node:
 def node(tmp_path):
     node = Node()
     handlers = {"status": node.get_status, "pause": node.pause, "resume": node.resume, "invite": node.invite}
-    handlers |= {"chat": EchoModel().chat, "sample": node.sample}
+    handlers |= {"start": node.start, "finish": node.finish, "chat": EchoModel().chat, "sample": node.sample}
     trio.run(EXAMPLES_FILE.write, LocalDisk(tmp_path), [EXAMPLE])
     startup = SimpleNamespace(handlers=handlers, history=None, spec=SPEC)
-    source = LocalNodeSource(
-        startup, LocalDisk(tmp_path), lambda text: text.replace("gossamer stop", "gossamer stop --home h")
-    )
-    with running_dashboard(source, source.actions) as node.url:
+
+    def adapt(text):
+        return text.replace("gossamer stop", "gossamer stop --home h")
+
+    source = LocalNodeSource(startup, LocalDisk(tmp_path), adapt)
+    with running_dashboard(source, source.actions, adapt_commands=adapt) as node.url:
         node.plain_url, _, node.token = node.url.partition("#token=")
         node.port = urlsplit(node.url).port
         yield node
@@ -104,7 +125,7 @@ def request(node, action, method="POST", body=None, **changes):
         connection.close()
 
 
-@pytest.mark.parametrize("action", ["pause", "resume", "invite"])
+@pytest.mark.parametrize("action", ["pause", "resume", "invite", "start", "finish"])
 def test_an_action_needs_a_post_from_the_page_with_its_token(node, action):
     assert request(node, action, "GET")[0] == 405
     assert request(node, action, "OPTIONS")[0] == 405
@@ -122,7 +143,7 @@ def test_an_action_needs_a_post_from_the_page_with_its_token(node, action):
     assert len(node.requests) == 1
 
 
-@pytest.mark.parametrize("action", ["chat", "chat-examples"])
+@pytest.mark.parametrize("action", ["chat", "sample", "chat-examples"])
 def test_answers_and_examples_need_the_token(node, action):
     assert request(node, action, "GET")[0] == 405
     assert request(node, action, Authorization="")[0] == request(node, action, Origin="null")[0] == 403
@@ -187,7 +208,8 @@ def test_only_a_node_with_a_trainer_offers_to_pause():
         custom_status(),
         status_of(0, records=RECORDS),
     ):
-        assert actions_offered(status) == ["invite"]
+        assert {*actions_offered(status)} - {"finish"} == {"invite"}
+    assert actions_offered(status_of(0, phase="stopping")) == []
 
 
 @pytest.fixture(scope="module")
@@ -206,36 +228,37 @@ def test_the_buttons_pause_resume_and_invite(chromium, node):
         assert page.url == node.plain_url
         assert "acme/small with LoRA" in page.locator("#facts").inner_text()
         button(page, "Pause for an hour").click()
-        page.wait_for_selector("#phase:text-is('paused: the device is free for another 1h')")
+        page.wait_for_selector("#state:has-text('the device is free for another 1h')")
         assert button(page, "Pause").is_hidden()
         page.reload()
         button(page, "Resume").click()
         button(page, "Pause").click()
-        page.wait_for_selector("#phase:has-text('until you resume')")
+        page.wait_for_selector("#state:has-text('until you resume')")
         assert node.requests == [Pause(for_s=3600), Resume(), Pause()]
 
         assert "secret" not in page.content()
         button(page, "Invite").click()
         button(page, "Copy").click()
         button(page, "Copied").wait_for()
-        assert page.evaluate("navigator.clipboard.readText()") == INVITE
+        assert page.evaluate("navigator.clipboard.readText()") == f'gossamer join "{INVITE}"'
         assert "private channel" in page.locator("#invite .note").inner_text()
         assert "only within this local network" in page.locator("#invite .note").inner_text()
         button(page, "Close").click()
-        page.wait_for_selector("#invite-title + p code:empty", state="attached")
+        page.wait_for_selector("#invite .command:empty", state="attached")
 
 
 @pytest.mark.system
 def test_a_page_without_a_valid_token_says_how_to_get_one(chromium, node):
     page = chromium.new_page()
     page.set_default_timeout(1000 * SECONDS_MAX)
-    for url, text in ((node.plain_url, "open it with"), (f"{node.plain_url}#token=old", "has expired")):
+    for url in (node.plain_url, f"{node.plain_url}#token=old"):
         page.goto(url)
-        button(page, "Invite").click()
-        page.wait_for_selector(f"#notice:has-text('{text}') code:text-is('gossamer dashboard')")
+        page.wait_for_selector("#lost:has-text('permission') code:text-is('gossamer dashboard')")
+        assert button(page, "Invite").is_disabled()
+        button(page, "Invite").click(force=True)
     assert node.requests == []
     page.goto(node.url)
-    page.wait_for_selector("#notice", state="hidden")
+    page.wait_for_selector("#lost", state="hidden")
     button(page, "Invite").click()
     button(page, "Copy").wait_for()
     page.close()
@@ -248,15 +271,17 @@ def ask(page, question):
 
 @pytest.mark.system
 def test_a_finished_run_leads_with_its_result_and_shows_examples_only_with_the_token(chromium, node):
-    node.status = status_of(0, phase="finished", result=RESULT, curve=CURVE, problems=["a full disk"])
+    node.status = status_of(
+        0, phase="finished", chats=True, result=RESULT, curve=CURVE, problems=["a full disk"]
+    )
     with urlopen(node.plain_url + "events", timeout=SECONDS_MAX) as events:
-        assert b"confidential" not in next(line for line in events if b"loss_before" in line)
+        assert b"confidential" not in next(line for line in events if b"4.5000" in line)
     with window(chromium, node.plain_url, viewport={"width": 360, "height": 740}) as page:
-        page.wait_for_selector(".remark code:text-is('gossamer dashboard')")
+        page.wait_for_selector("#lost code:text-is('gossamer dashboard')")
         assert "confidential" not in page.content()
         first = min(page.locator("section:visible").all(), key=lambda section: section.bounding_box()["y"])
-        assert first.locator("dd").all_inner_texts() == ["4.5000", "0.0000"]
-        assert first.locator("code").inner_text().startswith("gossamer export --out notes-tuned")
+        assert first.locator(".figures dd").all_inner_texts() == ["4.5000 → 0.0000"]
+        assert first.locator(".export code").inner_text().startswith("gossamer export --out notes-tuned")
         assert page.locator("#held-out li").all_inner_texts() == ["best 2.0000 at merge 4"]
 
         page.goto(node.url)
@@ -279,6 +304,74 @@ def test_answers_arrive_as_text_and_can_be_stopped(chromium, node):
         assert page.locator("img, body script").count() == 0
         ask(page, "fail")
         page.wait_for_selector(".tuned .note code:text-is('gossamer resume')")
+
+
+def focused(page):
+    return page.evaluate("document.activeElement.textContent || document.activeElement.ariaLabel")
+
+
+def press(page, name):
+    """Reach the control ``name`` with the Tab key, and press Enter."""
+    for _ in range(30):
+        if focused(page) == name:
+            return page.keyboard.press("Enter")
+        page.keyboard.press("Tab")
+    pytest.fail(f"the keyboard does not reach {name}")
+
+
+@pytest.mark.system
+@pytest.mark.parametrize("scheme", ["light", "dark"])
+def test_on_a_narrow_screen_the_keyboard_reaches_every_control_and_keeps_its_focus(chromium, node, scheme):
+    def check():
+        assert page.evaluate("document.documentElement.scrollWidth") == 320
+        assert serious_violations(page) == []
+
+    node.status = status_of(0, phase="waiting", waiting=WaitStatus(wanted=2, ready=["this node"]))
+    with window(chromium, node.url, viewport={"width": 320, "height": 640}, color_scheme=scheme) as page:
+        for name, successor in (("Start now", "Pause"), ("Pause for an hour", "Resume"), ("Resume", "Pause")):
+            press(page, name)
+            button(page, name).wait_for(state="hidden")
+            assert focused(page) == successor
+        for name, choices in (("Invite", ("Copy", "Close")), ("Finish", ("Finish the run",))):
+            press(page, name)
+            page.wait_for_selector("dialog[open]")
+            check()
+            for choice in choices:
+                press(page, choice)
+            assert focused(page) == name
+        page.wait_for_selector("#notice:has-text('1 more member must run')")
+        assert [type(each) for each in node.requests if isinstance(each, Start | Finish)] == [Start, Finish]
+
+        busy = {"curve": CURVE, "contributions": CONTRIBUTIONS, "problems": ["a full disk: gossamer stop"]}
+        node.status = status_of(0, phase="finished", chats=True, result=RESULT, **busy)
+        button(page, EXAMPLE.question).wait_for()
+        press(page, EXAMPLE.question)
+        page.get_by_label("question").fill("endless")
+        press(page, "Ask")
+        page.wait_for_selector(".tuned .answer:has-text('endless.')")
+        assert focused(page) == "Ask"
+        press(page, "Stop")
+        button(page, "Stop").wait_for(state="hidden")
+        assert focused(page) == "question or beginning"
+        check()
+
+
+@pytest.mark.system
+@pytest.mark.parametrize(
+    ("text", "direction"),
+    [("שלום עולם", "rtl"), ("مرحبا بالعالم", "rtl"), ("नमस्ते दुनिया", "ltr"), ("வணக்கம்", "ltr")],
+)
+def test_any_script_has_its_direction_and_markup_stays_text(chromium, node, text, direction):
+    node.status = status_of(0, chats=True, peers=[member(PEERS[1], name=text)])
+    with window(chromium, node.url) as page:
+        ask(page, f"{text} {MARKUP}")
+        page.wait_for_selector(".base .note:has-text('before training')")
+        for each in (page.get_by_label("question"), page.locator("#nodes bdi").last):
+            assert each.evaluate("each => getComputedStyle(each).direction") == direction
+        answer = page.locator(".tuned .answer")
+        assert answer.text_content() == f"tuned: {text} {MARKUP}"
+        assert answer.evaluate("each => [each.dir, each.childNodes.length]") == ["auto", 1]
+        assert page.locator("img, body script").count() == 0
 
 
 @contextmanager

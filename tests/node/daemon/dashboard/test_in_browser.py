@@ -3,17 +3,28 @@
 from __future__ import annotations
 
 import re
+import socket
 from collections.abc import Iterator
+from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
+import msgspec
 import pytest
 from msgspec.structs import replace
+from rich.text import Text
 
+from gossamer.cli.commands.export import _warn_of_other_weights
+from gossamer.cli.views.status import status_lines
 from gossamer.node.daemon.dashboard import live
 from gossamer.node.daemon.dashboard.samples import GeneratedSample
 from gossamer.node.daemon.dashboard.scene import MonitoredNode
+from gossamer.node.daemon.monitoring.progress_log import RunSummary, export_command
 from gossamer.node.history.loss_curves import POINTS_MAX
-from tests.cli.fake_node import PEERS, custom_status
+from gossamer.node.home.config import NodeConfig
+from gossamer.node.result.comparison import Comparison
+from gossamer.node.result.report import run_result
+from tests.cli.fake_node import PEERS, custom_status, status_of
 from tests.node.daemon.dashboard.canned import (
     CONTRIBUTIONS,
     CURVE,
@@ -25,6 +36,8 @@ from tests.node.daemon.dashboard.canned import (
     watched,
 )
 from tests.node.daemon.dashboard.chromium import SECONDS_MAX, browser, window
+from tests.node.result.canned import history_of
+from tests.node.result.tuned_runs import spec_with
 
 pytestmark = pytest.mark.system
 
@@ -152,7 +165,7 @@ def test_window_over_the_limit_shows_a_notice(chromium: Any, monkeypatch: pytest
         page = chromium.new_page()
         page.goto(url)
         page.wait_for_selector("#lost")
-        assert "too many windows" in page.locator("#lost").inner_text()
+        assert "too many browsers" in page.locator("#lost").inner_text()
         monkeypatch.undo()
         page.wait_for_selector("#nodes tbody tr")
         assert not page.locator("#lost").is_visible()
@@ -161,12 +174,65 @@ def test_window_over_the_limit_shows_a_notice(chromium: Any, monkeypatch: pytest
 
 @pytest.mark.parametrize("scheme", ["light", "dark"])
 def test_page_fits_a_phone_screen(chromium: Any, scheme: str) -> None:
-    phone = {"viewport": {"width": 360, "height": 740}, "color_scheme": scheme}
+    phone = {"viewport": {"width": 320, "height": 740}, "color_scheme": scheme}
     snapshot = watched(name="w" * 32, run_name="r" * 48, problems=["a " * 99 + "gossamer status"], merges=3)
     status = replace(snapshot.status, curve=CURVE, contributions=CONTRIBUTIONS)
     snapshot = MonitoredNode(snapshot.name, snapshot.state, status)
     text = GeneratedSample("", "x" * 300, 0.0)
     with running_dashboard(ScriptedSource([snapshot], text)) as url, window(chromium, url, **phone) as page:
-        assert page.evaluate("document.documentElement.scrollWidth") == 360
+        assert page.evaluate("document.documentElement.scrollWidth") == 320
         ground = page.evaluate("getComputedStyle(document.body).backgroundColor")
         assert (min(map(int, re.findall(r"\d+", ground))) < 128) is (scheme == "dark")
+
+
+def test_a_page_on_a_spare_port_finds_its_node_again(chromium: Any) -> None:
+    with socket.create_server(("127.0.0.1", 0)) as taken:
+        port, page = taken.getsockname()[1], chromium.new_page()
+        with running_dashboard(ScriptedSource(), port=port) as url:
+            page.goto(url)
+            page.wait_for_selector("#nodes tbody tr")
+        page.wait_for_selector("#lost")
+        with running_dashboard(ScriptedSource([watched(run_name="again")]), port=port):
+            page.wait_for_selector("#run:text-is('again')", timeout=1000 * SECONDS_MAX)
+    page.close()
+
+
+def test_every_line_of_the_terminal_and_every_warning_of_an_export_is_on_the_page(
+    chromium: Any, log_entries: Any
+) -> None:
+    spec = spec_with({"measure_forgetting": True})
+    worse = Comparison(before=2.0, after=2.5, standard_error=0.01, documents=40)
+    losses = Comparison(
+        before=3.0, after=2.75, standard_error=0.01, documents=9, also_trained=0.01, mixed=[worse]
+    )
+    status = status_of(
+        0,
+        phase="finished",
+        result=run_result(spec, losses, history_of(), choice="merge 4 was chosen"),
+        stop_reason="the held-out loss rose",
+        curve=CURVE,
+        contributions=replace(CONTRIBUTIONS, finished_without=["Bo (BBBBBBBB)"]),
+        unmerged={"steps": 20, "of": 50},
+        problems=["the disk is full; free some space"],
+    )
+    RunSummary(spec, NodeConfig(), str).finished(status, linger=False)
+    summary = [text for label, text in log_entries[-1]["brief"] if label not in ("finished", "chat")]
+    warnings: list[str] = []
+    better = msgspec.to_builtins({"best": CURVE.best, "latest": CURVE.points[-1]})
+    answer = {"finished_without": ["Bo (BBBBBBBB)"], "better": better, "behind": status.unmerged}
+    _warn_of_other_weights(SimpleNamespace(warn=warnings.append), answer, [], Path("out"), is_running=True)
+    screen = [
+        Text.from_markup(text).plain for label, text in status_lines(status) if label not in ("node", "run")
+    ]
+    assert (len(warnings), len(summary) > 8) == (3, True)
+
+    node = MonitoredNode("Ada", "finished", status, export=export_command(spec, has_merge=False))
+    with running_dashboard(ScriptedSource([node])) as url, window(chromium, url) as page:
+        shown = page.locator("body").inner_text()
+        figures = page.locator(".figures dd").evaluate_all(
+            "all => all.map(each => getComputedStyle(each).fontSize)"
+        )
+        assert page.locator(".figures .worse").inner_text().endswith("2.0000 → 2.5000")
+    for text in [*summary, *screen, *(each.splitlines()[0].removeprefix("warning  ") for each in warnings)]:
+        assert text in shown
+    assert figures == [figures[0]] * 2

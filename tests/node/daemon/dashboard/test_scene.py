@@ -2,7 +2,7 @@
 
 from msgspec.structs import replace
 
-from gossamer.node.daemon.dashboard.scene import NODES_MAX, MonitoredNode, NodeProblem, SceneEdge, scene_of
+from gossamer.node.daemon.dashboard.scene import NODES_MAX, MonitoredNode, SceneEdge, ShownRow, scene_of
 from tests.cli.fake_node import PEERS, status_of
 from tests.node.daemon.dashboard.canned import CONTRIBUTIONS, CURVE, member, watched
 
@@ -25,7 +25,8 @@ def test_scene_includes_the_peers_of_a_monitored_node() -> None:
         ("left", "left", False),
     ]
     assert scene.links == [SceneEdge(A, B), SceneEdge(A, C, relay=B)]
-    assert scene.problems == [NodeProblem("node-1", "no room: gossamer status")]
+    assert scene.rows[-1] == ShownRow("warning", "warn", "no room: gossamer status")
+    assert [dot.state for dot in scene.dots[:2]] == ["training", "training"]
 
 
 def test_testnet_nodes_are_drawn_from_their_own_status() -> None:
