@@ -35,8 +35,8 @@ class Replay:
         self._clock = clock
         self._passes: Iterator[None] | None = None
         self._stepped_s: float | None = None
-        self._step_s = math.inf
-        """The shortest time between two steps, which includes neither warming up nor waiting."""
+        self._steps_s: list[float] = []
+        """The two shortest times between steps. The first step warms up, and others may include a wait."""
 
     @property
     def is_writing(self) -> bool:
@@ -61,9 +61,11 @@ class Replay:
     def _begin(self, steps: int, progress: float) -> Iterator[None] | None:
         if self._stepped_s is None:
             return None
-        self._step_s = min(self._step_s, self._clock() - self._stepped_s)
+        self._steps_s = sorted([*self._steps_s, self._clock() - self._stepped_s])[:2]
+        if len(self._steps_s) < 2:
+            return None
         spent = Spent(
-            steps * self._step_s, self.pool.seconds, steps * self._tokens_per_step, self.pool.tokens, progress
+            steps * self._steps_s[0], self.pool.seconds, steps * self._tokens_per_step, self.pool.tokens, progress
         )
         seconds = writing_time(spent)
         return self._writer.passes(seconds) if seconds else None

@@ -99,7 +99,7 @@ class Trial:
     def trainer(self, spec: RunSpec) -> Trainer:
         task = LanguageTask(
             spec,
-            Pretrained.read(self._folder),
+            Pretrained.read(self._folder).for_run(spec.model),
             DataLocation(self._data, cache=FOLDER / "tokens"),
             part=None,
             seed=b"%d" % spec.seed,

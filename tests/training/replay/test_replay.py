@@ -82,10 +82,10 @@ def test_the_replay_keeps_the_former_answers_and_changes_neither_the_counts_nor_
     runs = Run(folder), Run(folder, replay=UNSET)
     before = runs[0].trainer.scorer.with_scores(runs[0].weights).chat
     assert len(before.endings) == len(QUESTIONS)
-    first, plain = (run.take(2) for run in runs)
+    first, plain = (run.take(3) for run in runs)
     assert first == plain
     for run in runs:
-        run.take(58)
+        run.take(57)
     assert runs[0].trainer.tokens == runs[1].trainer.tokens
     kept, lost = (
         run.trainer.scorer.with_scores(run.weights).chat.former_answers.mean - before.former_answers.mean
@@ -94,15 +94,15 @@ def test_the_replay_keeps_the_former_answers_and_changes_neither_the_counts_nor_
     assert kept < 0.8 * lost
 
 
-def test_the_first_step_waits_for_nothing(folder):
+def test_the_first_steps_wait_for_nothing(folder):
     run = Run(folder)
-    run.take(1)
+    run.take(2)
     assert run.passes == 0
     run.take(1)
     assert run.passes > 0
 
 
-@pytest.mark.parametrize("steps", [2, 4, 30])
+@pytest.mark.parametrize("steps", [3, 5, 30])
 def test_writing_takes_at_most_a_tenth_of_the_run(folder, steps):
     run = Run(folder, steps)
     run.take(steps)
@@ -131,17 +131,17 @@ def test_a_restart_keeps_the_texts_and_the_time_that_they_took(folder):
 
 
 def test_a_damaged_file_is_reported_and_replaced(folder, log_entries):
-    Run(folder).take(2)
+    Run(folder).take(3)
     (folder / "replay/0.safetensors").write_bytes(b"damaged")
     run = Run(folder)
-    run.take(2)
+    run.take(3)
     assert any("damaged file" in each["event"] for each in log_entries)
     assert run.trainer.replay.pool.tokens > 0
 
 
 def test_writing_is_suspended_for_the_node_s_commands(folder):
     run = Run(folder)
-    run.take(1)
+    run.take(2)
     run.trainer.should_suspend = lambda: True
     assert (run.trainer.run_slice(1).steps, run.passes, run.trainer.is_within_step) == (0, 1, True)
     run.trainer.should_suspend = lambda: False
@@ -155,13 +155,13 @@ def test_fewer_texts_are_written_at_once_if_memory_runs_out(folder):
 
     run = Run(folder)
     run.trainer.replay._writer._model.register_forward_pre_hook(limit, with_kwargs=True)
-    run.take(2)
+    run.take(3)
     assert 0 < run.trainer.replay.pool.tokens <= 4 * run.spec.model.context
 
 
 def test_a_tenth_of_the_tokens_is_replayed(folder):
     run = Run(folder)
-    run.take(2)
+    run.take(3)
     replayed = sum(len(run.trainer.replay.sequences(step)) for step in range(90))
     assert replayed / (replayed + 90 * run.spec.train.batch) == pytest.approx(0.1, abs=0.005)
 
@@ -223,7 +223,7 @@ def test_a_base_model_replays_plain_text_and_has_no_chat_check(tmp_path):
     save_model(tmp_path / "base", "llama")
     write_stories(tmp_path / "texts")
     run = Run(tmp_path)
-    run.take(2)
+    run.take(3)
     tokenizer = Pretrained.read(tmp_path / "base").open_tokenizer()
     assert "User:" not in tokenizer.decode(run.trainer.replay.pool.sample(random.Random(0)).tokens[0])
     assert run.trainer.scorer.with_scores(run.weights).chat is None

@@ -216,7 +216,7 @@ def test_every_line_of_the_terminal_and_every_warning_of_an_export_is_on_the_pag
         problems=["the disk is full; free some space"],
     )
     RunSummary(spec, NodeConfig(), str).finished(status, linger=False)
-    summary = [text for label, text in log_entries[-1]["brief"] if label not in ("finished", "chat")]
+    summary = [text for label, text in log_entries[-1]["_rows"] if label not in ("finished", "chat")]
     warnings: list[str] = []
     better = msgspec.to_builtins({"best": CURVE.best, "latest": CURVE.points[-1]})
     answer = {"finished_without": ["Bo (BBBBBBBB)"], "better": better, "behind": status.unmerged}
