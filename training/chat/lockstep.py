@@ -21,6 +21,9 @@ from gossamer.training.chat.sampling import Sampling
 Script: TypeAlias = Generator[list[int], int, Any]
 """Yields tokens to append, and is sent the token that the model would write after them."""
 
+DRAWING_TEMPERATURE_MIN = 0.6
+"""Draws have the sampling's temperature, but are not truncated. Greedy ones would not vary."""
+
 
 def until(given: list[int], ends: Collection[int], tokens_max: int) -> Generator[list[int], int, int | None]:
     """Let the model continue ``given``. Return the token with which it ends, or None if it has not ended."""
@@ -82,6 +85,6 @@ class Lockstep:
         points_BK = torch.rand(len(logits_BV), self._draws, generator=self._generator)
         if not self._draws:
             return points_BK
-        sums_BV = logits_BV.softmax(1).cumsum(1)
+        sums_BV = (logits_BV / max(self._sampling.temperature, DRAWING_TEMPERATURE_MIN)).softmax(1).cumsum(1)
         drawn_BK = torch.searchsorted(sums_BV, points_BK.to(sums_BV.device) * sums_BV[:, -1:])
         return drawn_BK.clamp(max=sums_BV.shape[1] - 1).cpu()

@@ -65,7 +65,11 @@ class Replay:
         if len(self._steps_s) < 2:
             return None
         spent = Spent(
-            steps * self._steps_s[0], self.pool.seconds, steps * self._tokens_per_step, self.pool.tokens, progress
+            steps * self._steps_s[0],
+            self.pool.seconds,
+            steps * self._tokens_per_step,
+            self.pool.tokens,
+            progress,
         )
         seconds = writing_time(spent)
         return self._writer.passes(seconds) if seconds else None

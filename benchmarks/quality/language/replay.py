@@ -1,6 +1,6 @@
 """Teach a model a language with and without the replay, in equal time, and measure what it keeps.
 
-    python -m benchmarks.quality.language.replay [--model SmolLM2-135M-Instruct] [--language it] [--steps N]
+    python -m benchmarks.quality.language.replay [--model SmolLM2-135M-Instruct] [--languages cs it] [--steps N]
 
 The run with the replay has the spec that the planner writes. The other gets as many more steps as fit into the time
 that the replay took, including its writing. Times are those of the CPU.
@@ -16,7 +16,6 @@ import tempfile
 import time
 from collections.abc import Sequence
 from contextlib import closing
-from functools import cached_property
 from pathlib import Path
 
 import torch
@@ -130,17 +129,16 @@ class Trial:
         trainer.run_slice(steps)
         return trainer, time.process_time() - began_s
 
-    def figures(self, trainer: Trainer) -> str:
+    def figures(self, trainer: Trainer, check: ChatCheck | None) -> str:
         losses = trainer.document_losses()
         text = f"loss on the language {losses.mean:.4f}, on general text {losses.mixed[-1].mean:.4f}"
-        if self._check is None:
+        if check is None:
             return text
-        chat = trainer.scorer.chat_scores(self._check, trainer.layout.views(trainer.read()))
+        chat = trainer.scorer.chat_scores(check, trainer.layout.views(trainer.read()))
         ended = f"{sum(chat.endings)} of {len(chat.endings)} answers end"
         return f"{text}, on former answers {chat.former_answers.mean:.4f}; {ended}"
 
-    @cached_property
-    def _check(self) -> ChatCheck | None:
+    def chat_check(self) -> ChatCheck | None:
         task = self.untrained.task
         assert isinstance(task, LanguageTask)
         if not task.chats:
@@ -152,17 +150,30 @@ class Trial:
 def main(argv: Sequence[str] | None = None) -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawTextHelpFormatter)
     parser.add_argument("--model", choices=MODELS, default="SmolLM2-135M-Instruct")
-    parser.add_argument("--language", default="it", help="the defaults were chosen on cs")
+    parser.add_argument("--languages", nargs="+", default=["cs", "it"], help="the defaults were chosen on cs")
     parser.add_argument("--steps", type=int, default=60)
     parser.add_argument("--seed", type=int, default=1)
     arguments = parser.parse_args(argv)
     set_up_trials()
-    trial = Trial(MODELS[arguments.model], arguments.language, arguments.steps, arguments.seed)
-    print(f"untrained: {trial.figures(trial.untrained)}")
-    trainer, seconds, step_s = trial.with_replay()
-    print(f"with replay, {trainer.tokens:,} tokens in {seconds:.0f} s: {trial.figures(trainer)}")
-    trainer, seconds = trial.without_replay(math.ceil(seconds / step_s))
-    print(f"without, {trainer.tokens:,} tokens in {seconds:.0f} s: {trial.figures(trainer)}")
+    trials = {
+        each: Trial(MODELS[arguments.model], each, arguments.steps, arguments.seed)
+        for each in arguments.languages
+    }
+    check, equal_steps = next(iter(trials.values())).chat_check(), {}
+    for language, trial in trials.items():
+        print(f"{language}, untrained: {trial.figures(trial.untrained, check)}")
+        trainer, seconds, step_s = trial.with_replay()
+        equal_steps[language] = math.ceil(seconds / step_s)
+        print(
+            f"{language}, with replay, {trainer.tokens:,} tokens in {seconds:.0f} s: {trial.figures(trainer, check)}"
+        )
+    for language, trial in reversed(trials.items()):
+        trainer, seconds = trial.without_replay(equal_steps[language])
+        print(
+            f"{language}, without, {trainer.tokens:,} tokens in {seconds:.0f} s: {trial.figures(trainer, None)}"
+        )
+        if check:
+            print(f"{language}, without: {trial.figures(trainer, check)}")
 
 
 if __name__ == "__main__":

@@ -178,7 +178,9 @@ def test_the_writer_is_the_untrained_model_whatever_the_adapters_have_learned(fo
 
 def test_the_targets_of_a_stored_text_follow_the_model_s_probabilities(folder):
     model = without_adapters(Run(folder).trainer.task.model)
-    texts = Lockstep(model, [until([7, 8, 9], (), 0) for _ in range(400)], Sampling(), seed=0, draws=8)
+    texts = Lockstep(
+        model, [until([7, 8, 9], (), 0) for _ in range(400)], Sampling(temperature=1), seed=0, draws=8
+    )
     list(texts.passes(8))
     pool, rng = Pool(folder / "pool", context=3), random.Random(0)
     pool.add(texts.writings, texts.shared, 1.0)
