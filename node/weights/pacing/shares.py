@@ -168,6 +168,8 @@ class SharePace:
         self._advanced_s: dict[tuple[bytes, int], float] = {}
         """When each data set's current count was first reported."""
         self._step = 0.0
+        self._lead = 0.0
+        """How much of an absent share counts as read at least, in steps, because merges have already passed it."""
         self._slowest_speed = math.inf
         self._updated_s: float | None = None
 
@@ -196,6 +198,7 @@ class SharePace:
         advancing = self._advancing(shares, now_s)
         self._awaited = [share for share in advancing if may_wait and self._is_in_reach(share, median)]
         self.delays = self._delays(advancing, median) if may_wait else []
+        self._follow_lead(median, merged_step)
         self._step = max(self._step, min(self._step_after(elapsed_s, median), self._step_max(median)))
         if self._known:
             run_s = self._total / max(median.steps_per_s, STEPS_PER_S_MIN)
@@ -211,10 +214,18 @@ class SharePace:
     def waits_only_for_absent(self) -> bool:
         return bool(self.absent) and not self._awaited
 
+    def _follow_lead(self, median: MemberProgress, merged_step: float) -> None:
+        """A combined branch may be past ``_step_max``, which must not stop the merges until it has caught up."""
+        step = min(median.step, self._total)
+        if not self.absent:
+            self._lead = 0.0
+        elif step >= merged_step:
+            self._lead = max(self._lead, 2 * merged_step - step)
+
     def _step_max(self, median: MemberProgress) -> float:
         """The present members go on with their own data, but leave half of the schedule's rest to an absent share."""
         step = min(median.step, self._total)
-        return min([step, *((step + each.done * self._total) / 2 for each in self.absent)])
+        return min([step, *((step + max(each.done * self._total, self._lead)) / 2 for each in self.absent)])
 
     def limit(self, median: MemberProgress) -> MemberProgress:
         """Return the run's progress."""

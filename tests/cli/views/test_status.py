@@ -43,8 +43,8 @@ def test_what_has_been_read_is_shown() -> None:
     shared_text, small_text = (
         status_text(status_of(0, reading=each, unit="token")) for each in (shared, small)
     )
-    assert "42% of 12,800 tokens, divided among 3 members\n" in shared_text
-    assert "42% of 12,800 tokens  trains on 3.3% of its steps" in small_text
+    assert "41.6% of 12,800 tokens, divided among 3 members\n" in shared_text
+    assert "41.6% of 12,800 tokens  trains on 3.3% of its steps" in small_text
     assert "epochs" not in status_text(status_of(0))
 
 

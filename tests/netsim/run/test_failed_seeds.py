@@ -60,5 +60,10 @@ def test_dropped_steps_that_one_shard_has_kept_count_in_part():
 
 
 @pytest.mark.system
+def test_merges_go_on_after_a_branch_has_passed_the_part_that_is_left_to_an_absent_share():
+    assert run_seed(load_scenario("users-swarm-test"), 200027, emit=lambda line: None).failures == []
+
+
+@pytest.mark.system
 def test_a_member_that_left_its_branch_for_weights_that_never_arrive_loses_no_step():
     assert run_seed(load_scenario("users-swarm-test"), 190028, emit=lambda line: None).failures == []

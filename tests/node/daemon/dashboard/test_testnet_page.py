@@ -9,6 +9,7 @@ import pytest
 
 from gossamer.cli.testnet.dashboard import SwarmDashboard
 from gossamer.cli.testnet.folder import LaunchPlan
+from gossamer.node.daemon.dashboard.scene import scene_of
 from gossamer.node.model.chat_request import Sample
 from gossamer.node.params import Params
 from gossamer.training.spec.run_spec import RunSpec
@@ -43,8 +44,9 @@ async def test_nodes_take_turns_and_commands_refer_to_the_testnet(
 
     seen = await shown.poll()
     assert [watched.name for watched in seen] == ["node-1", "node-2", "node-3"]
-    assert seen[0].status is not None
-    assert seen[0].status.problems[0].endswith("testnet status --dir mine")
+    warning = scene_of(seen, plan.adapt).rows[-1]
+    assert warning.label == "node-1"
+    assert warning.text.endswith("testnet status --dir mine")
     written = [await shown.generate_sample(16) for _ in range(3)]
     assert [(each.name, each.text, each.writers) for each in written if each] == [
         ("node-1", "def node-1():", 2),

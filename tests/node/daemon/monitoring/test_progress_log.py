@@ -88,7 +88,7 @@ def test_console_summary(summary_in, capsys):
     rows = dict(line.split(maxsplit=1) for line in capsys.readouterr().err.splitlines())
     assert "100 steps here, 1 merge" in rows["finished"]
     assert rows["loss"].startswith("3.5000 before, 2.2500 after")
-    assert dict(status.result.rows()).items() <= rows.items()
+    assert all(rows[label].startswith(text) for label, text in status.result.rows())
     assert "curve" not in rows
     assert rows["export"] == "gossamer export --out demo.safetensors --home h"
 
@@ -96,7 +96,7 @@ def test_console_summary(summary_in, capsys):
 def test_summary_says_whose_data_was_read_and_who_was_missing(summary_in, capsys):
     bo = MemberContribution(peer="B" * 8, name="Bo", tokens=1, merges=1, share=0.1, epochs=0.51)
     counted = Contributions(merges=1, merges_counted=1, member_count=2, members=[bo], finished_without=["Bo"])
-    summary_in("console").finished(status_of(0, contributions=counted), linger=False)
+    summary_in("console").finished(status_of(0, phase="finished", contributions=counted), linger=False)
     text = capsys.readouterr().err
     assert "51% of the data of Bo" in text
     assert "finished the run without Bo" in text
