@@ -69,11 +69,11 @@ else:
     """The same for a child that calls ``signals.ignore_stop_signals``. Ctrl-Z still suspends it."""
 
     def is_running(pid: int) -> bool:
+        """A process that has exited stays listed until its parent waits for it."""
         try:
-            os.kill(pid, 0)
-        except ProcessLookupError:
+            return bool(psutil.Process(pid).status() != psutil.STATUS_ZOMBIE)
+        except psutil.NoSuchProcess:
             return False
-        return True
 
     def die_with_parent(parent: int) -> None:
         """Block until process ``parent`` has died, and then kill this process."""
