@@ -168,7 +168,7 @@ def _divided(home: Home, past: PastRun, spec: RunSpec, pretrained: Pretrained) -
 def _for_new_text(length: Length, request: RunRequest) -> Length:
     """Give the run the length and the patience that its new text would get in a first run."""
     assert length.epoch_tokens
-    spec, tokens = length.spec, default_tokens(length.epoch_tokens, USUAL_TOKENS)
+    spec, tokens = length.spec, default_tokens(length.spec, length.epoch_tokens, USUAL_TOKENS)
     spec = replace(spec, train=replace(spec.train, patience=request.length.patience or UNSET))
     return with_default_length(dataclasses.replace(length, spec=spec), tokens).with_extra_reading()
 

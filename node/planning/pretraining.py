@@ -24,6 +24,7 @@ from gossamer.training.spec.run_spec import RunSpec
 
 PretrainingRules: TypeAlias = Pretraining | AdapterPretraining
 
+SMALL_TEXT_EPOCHS, SMALL_TEXT_TOKENS = 2, 10**6
 PATIENCE_EPOCHS = 0.1
 """A rise of the held-out loss ends a run if it lasts this long, and longer than the warm-up can explain."""
 
@@ -65,7 +66,7 @@ def fit_pretraining(
 
     ``text_tokens`` stands in for an epoch that could not be measured.
     """
-    usual = default_tokens(length.epoch_tokens or text_tokens, rules.usual_tokens)
+    usual = default_tokens(length.spec, length.epoch_tokens or text_tokens, rules.usual_tokens)
     tokens = length.tokens if asked.epochs or asked.time_s else usual
     sized = replace(length, spec=rules.sized(length.spec, tokens))
     if asked.steps:
@@ -77,8 +78,11 @@ def fit_pretraining(
     return with_default_length(sized, tokens)
 
 
-def default_tokens(epoch_tokens: float, usual_tokens: int) -> float:
-    return min(usual_tokens, SMALL_DATA_EPOCHS * epoch_tokens)
+def default_tokens(spec: RunSpec, epoch_tokens: float, usual_tokens: int) -> float:
+    """A pretrained model memorizes a small text sooner than a large one, so ten times the text adds an epoch."""
+    epochs = SMALL_TEXT_EPOCHS + max(0.0, math.log10(epoch_tokens / SMALL_TEXT_TOKENS))
+    epochs = SMALL_DATA_EPOCHS if spec.is_from_scratch else min(epochs, SMALL_DATA_EPOCHS)
+    return min(usual_tokens, epochs * epoch_tokens)
 
 
 def with_default_length(length: Length, tokens: float) -> Length:

@@ -80,7 +80,7 @@ def main(argv: Sequence[str] | None = None) -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawTextHelpFormatter)
     parser.add_argument("--models", nargs="+", choices=MODELS, default=["pythia-14m", "pythia-70m"])
     parser.add_argument("--language", default="pl", help="the defaults were chosen on cs")
-    parser.add_argument("--kilobytes", type=int, default=50)
+    parser.add_argument("--kilobytes", type=int, default=40)
     arguments = parser.parse_args(argv)
     set_up_trials()
     documents = corpus(arguments.language).train[: 1000 * arguments.kilobytes // DOCUMENT_CHARACTERS]

@@ -3,7 +3,8 @@
     python -m benchmarks.quality.language.unequal [--slow 2 6] [--length X] [--seed N]
 
 The stages are those of ``benchmarks.quality.language.swarms``. The same search chooses the batch and the rate of the
-single machine and of each swarm, on another seed. A merge waits for a slow card's step, so larger steps stretch the merges' times alike.
+single machine and of each swarm, on another seed.
+A merge waits for a slow card's step, so larger steps delay the merges in proportion.
 """
 
 from __future__ import annotations

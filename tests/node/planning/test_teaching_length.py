@@ -24,12 +24,12 @@ def test_a_little_more_text_gives_a_little_more_of_the_same_plan():
     lengths = [length_for(0.1 * 1.8**power) for power in range(18)]
     assert all(1 <= each.epochs < 4.05 and each.spec.lora.row_ids for each in lengths)
     for less, more in pairwise(lengths):
-        assert 0.99 < more.tokens / less.tokens < 1.82
+        assert 0.99 < more.tokens / less.tokens < 2.05
         assert more.spec.lora.rank / less.spec.lora.rank in (1, 2)
         assert more.spec.step_tokens / less.spec.step_tokens in (1, 2)
 
 
-@pytest.mark.parametrize(("megabytes", "epochs"), [(0.1, 4), (600, 4), (1200, 2), (4800, 0.5)])
+@pytest.mark.parametrize(("megabytes", "epochs"), [(0.1, 2), (24, 3), (600, 4), (1200, 2), (4800, 0.5)])
 def test_only_a_run_that_repeats_its_text_may_stop_early(megabytes, epochs):
     length = length_for(megabytes)
     assert length.epochs == pytest.approx(epochs, rel=0.02)

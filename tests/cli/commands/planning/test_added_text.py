@@ -140,7 +140,7 @@ def test_shared_text_keeps_its_held_out_part_and_reads_the_new_one(gossamer, hom
         ("new text", 0.9),
         ("earlier text", 0.1),
     ]
-    assert facts["mix"][0]["epochs"] == pytest.approx(4, rel=0.05)
+    assert facts["mix"][0]["epochs"] == pytest.approx(2, rel=0.05)
 
     run = started(home, "more.toml")
     first = run.read(1)

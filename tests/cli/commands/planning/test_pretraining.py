@@ -51,7 +51,7 @@ def test_full_continues_the_pretraining_of_all_weights(gossamer):
     spec, facts = planned(gossamer, "--full", "--share-data", "--public")
     assert (type(spec.optimizer), is_pretraining(spec), spec.is_from_scratch) == (AdamWSpec, True, False)
     assert spec.optimizer.warmup_steps >= 40
-    assert facts["epochs"] <= 4.01
+    assert facts["epochs"] <= 2.01
 
 
 def test_only_the_config_and_the_tokenizer_come_from_the_hub(gossamer, home, starts, tmp_path, monkeypatch):

@@ -29,13 +29,13 @@ def shown_rows(gossamer, *options):
     return {line[:8].strip(): line[9:] for line in shown.out.splitlines()}
 
 
-def test_one_command_trains_the_rows_that_the_text_uses_for_four_epochs(gossamer, starts):
+def test_one_command_trains_the_rows_that_the_text_uses_for_two_epochs(gossamer, starts):
     write_notes(MUCH)
     assert gossamer("run", *INPUTS, "--share-data").code == ExitCode.OK
     spec, tokenizer = starts[0].spec, Tokenizer.from_file("model/tokenizer.json")
     assert set(spec.lora.row_ids) >= set(tokenizer.encode("file 1234567890 line 1\n").ids)
     assert tokenizer.token_to_id("z") not in spec.lora.row_ids
-    assert (is_pretraining(spec), spec.measures_forgetting, spec.shared_data.epochs) == (True, True, 4)
+    assert (is_pretraining(spec), spec.measures_forgetting, spec.shared_data.epochs) == (True, True, 2)
     assert spec.optimizer.warmup_steps < spec.train.patience < spec.train.steps / 4
     assert 0.5 < spec.train.steps / spec.step_tokens < 2
 
@@ -103,7 +103,7 @@ def test_a_source_that_would_be_memorized_gets_a_weight_that_fits(gossamer):
     assert "chat" not in rows
 
     _, facts = planned(gossamer, "--lora", "--share-data", "--data=chats.jsonl", *rows["fix"].split()[-2:])
-    assert [each["epochs"] for each in facts["mix"]] == pytest.approx([4, 4], rel=0.1)
+    assert [each["epochs"] for each in facts["mix"]] == pytest.approx([2, 4], rel=0.1)
     assert "warnings" not in facts
 
 
@@ -112,7 +112,7 @@ def test_little_text_gets_the_same_plan(gossamer, method):
     write_notes(300)
     spec, facts = planned(gossamer, method)
     assert is_pretraining(spec)
-    assert facts["epochs"] == pytest.approx(4, rel=0.05)
+    assert facts["epochs"] == pytest.approx(2, rel=0.05)
 
 
 def test_a_given_length_is_not_cut_short(gossamer):
