@@ -193,6 +193,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
         return ExitCode.INTERRUPTED
     except _UsageError as error:
         if text := error.format_message():  # Empty if the help was printed instead.
+            text = text.replace(": Value error, ", ": ", 1)  # Typer's validator adds that.
             _print_error(_usage(text, error.ctx, arguments), ExitCode.USAGE, arguments)
         return ExitCode.USAGE
     except BaseException as error:

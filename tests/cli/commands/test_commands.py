@@ -145,6 +145,10 @@ def test_plain_finish_says_when_the_run_ends_and_how_to_end_it_at_once(gossamer,
     assert "gossamer finish --now" in out
 
 
+def test_a_rejected_choice_lists_the_others(gossamer: Gossamer) -> None:
+    assert "'--which': 'foo' is not one of 'merged'" in gossamer("chat", "--which", "foo").err
+
+
 def test_merge_export_eval_sample_invite_stop(gossamer: Gossamer, node: FakeNode, tmp_path: Path) -> None:
     assert MERGE.weights_hash in gossamer("merge", "now").out
     assert "2.1250" in gossamer("eval", "--bytes", "1000").out

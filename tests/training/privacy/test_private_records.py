@@ -45,6 +45,12 @@ def test_changing_a_record_changes_no_other_row_and_not_the_public_count(read):
         assert changed.public_count == usual.public_count == 90
 
 
+def test_records_that_are_all_too_long_need_a_longer_context(read):
+    with pytest.raises(DataError) as raised:
+        read([{"prompt": f"file {number} " * 200, "completion": "line"} for number in range(20)])
+    assert "--context" in raised.value.fix
+
+
 def test_a_long_conversation_is_one_sequence_and_the_user_is_warned(read):
     turns = [{"role": role, "content": f"{number}"} for number in range(12) for role in ("user", "assistant")]
     records = read([{"messages": [{"role": "user", "content": f"{n}"}, *turns[1:]]} for n in range(20)])

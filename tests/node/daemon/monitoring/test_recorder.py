@@ -133,3 +133,19 @@ async def test_what_former_members_have_read_counts_after_a_restart_unless_the_d
         status = recorder.annotate(replace(STATUS, reading=reading))
         await recorder.finish(status)
         assert status.reading.epochs == recorder.history.epochs == shown
+
+
+async def test_the_progress_does_not_fall_after_a_restart(tmp_path, chain):
+    recorder = await recorder_in(tmp_path, chain)
+    await recorder.finish(recorder.annotate(replace(STATUS, run_step=67)))
+    restarted = await recorder_in(tmp_path, chain)
+    assert [restarted.annotate(replace(STATUS, run_step=step)).run_step for step in (40, 70)] == [67, 70]
+    restarted.annotate(replace(STATUS, phase="finished", run_step=100))
+    assert restarted.annotate(replace(STATUS, run_step=80)).run_step == 80, "the run was reopened"
+
+
+async def test_advice_names_the_members(tmp_path, chain):
+    recorder = await recorder_in(tmp_path, chain)
+    recorder.annotate(STATUS)
+    status = recorder.annotate(replace(STATUS, peers=[], problems=[f"it is waiting for {B[-8:]}, unknown1"]))
+    assert status.problems == [f"it is waiting for Bo ({B[-8:]}), unknown1"]
