@@ -55,7 +55,7 @@ def run_result(
         bits_per_byte_before=bits.before,
         bits_per_byte_after=bits.after,
         pairs=pairs,
-        chat=losses.chat and _chat(losses.chat),
+        chat=_chat(losses.chat) if losses.chat else None,
         verdict=losses.verdict,
         findings=[Finding(label, text) for label, text in findings if text],
         also_trained=losses.also_trained,

@@ -284,7 +284,7 @@ class WeightsMode:
 
     def _build_pace(self, shape: MergeShape) -> Pace:
         if isinstance(self.trainer, ProgramHandle):
-            return OpenEndedPace(self.node, self.trainer, self.schedule, shape)
+            return OpenEndedPace(self.node, self.trainer, self.schedule, shape, is_stale=lambda: False)
         if self.rules.adaptive:
             return AdaptivePace(
                 self.node, self.trainer, self.schedule, shape, lambda: self.volunteering.is_stale

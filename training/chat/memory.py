@@ -9,11 +9,10 @@ import torch
 
 from gossamer.training.chat.prompts import ChatError
 from gossamer.training.devices.capabilities import DeviceCapabilities
-from gossamer.training.inner.workload import OVERFLOW_IN_FP16
 from gossamer.training.models import huggingface
 from gossamer.training.models.adapters import lora
 from gossamer.training.models.definition.host_tables import lookup_tables
-from gossamer.training.models.definition.pretrained_config import is_four_bit
+from gossamer.training.models.definition.pretrained_config import OVERFLOW_IN_FP16, is_four_bit
 from gossamer.training.models.loading import pretrained_weights
 from gossamer.training.models.pretrained import Pretrained
 from gossamer.training.models.streaming.layer_stream import Streaming

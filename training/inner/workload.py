@@ -16,7 +16,7 @@ from gossamer.training.inner.whitening import AdapterMatrix, extra_state
 from gossamer.training.models import huggingface
 from gossamer.training.models.adapters import lora
 from gossamer.training.models.definition.host_tables import lookup_tables
-from gossamer.training.models.definition.pretrained_config import is_four_bit
+from gossamer.training.models.definition.pretrained_config import OVERFLOW_IN_FP16, is_four_bit
 from gossamer.training.models.definition.towers import trainable_modules, unused_parameters
 from gossamer.training.models.forward import fused_layers
 from gossamer.training.models.forward.residual_stream import suits_bf16_stream
@@ -26,9 +26,6 @@ from gossamer.training.spec.models import CustomSpec, GptSpec, HuggingFaceSpec, 
 from gossamer.training.spec.run_spec import RunSpec
 from gossamer.training.spec.sections import MuonSpec, WhitenedSpec
 from gossamer.training.spec.step_plan import StepPlan
-
-OVERFLOW_IN_FP16 = ("gemma", "recurrent_gemma", "gpt_oss")
-"""Prefixes of model types whose activations can exceed the range of fp16. The trainer detects any others."""
 
 HARMED_BY_4_BITS = ("qwen3_5",)
 """Prefixes of model types that lose unusually much in 4 bits, according to Unsloth."""

@@ -65,6 +65,9 @@ _REFUSED = {
     ),
 }
 
+OVERFLOW_IN_FP16 = ("gemma", "recurrent_gemma", "gpt_oss")
+"""Prefixes of model types whose activations can exceed the range of fp16. The trainer detects any others."""
+
 
 class PretrainedError(GossamerError):
     """A Hugging Face model cannot be used: files are missing, its type is unsupported, or a library is missing."""
