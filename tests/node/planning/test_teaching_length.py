@@ -9,7 +9,7 @@ from gossamer.node.planning.length import Length
 from gossamer.node.planning.pretraining import fit_pretraining
 from gossamer.node.planning.request import LengthRequest
 from gossamer.training.spec.adapter_pretraining import USUAL_TOKENS
-from tests.training.spec.test_adapter_pretraining import QWEN3_8B, planned
+from tests.training.spec.teaching_plans import QWEN3_8B, planned
 
 BYTES_PER_TOKEN = 2.4
 SPEC = planned(QWEN3_8B, USUAL_TOKENS)

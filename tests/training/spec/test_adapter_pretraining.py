@@ -2,7 +2,6 @@
 
 import base64
 import contextlib
-import random
 import zlib
 from dataclasses import replace
 
@@ -10,9 +9,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from gossamer.training.spec.adapter_pretraining import AdapterPretraining, with_tuning_steps
-from gossamer.training.spec.defaults import fine_tuning_run
-from gossamer.training.spec.models import HuggingFaceSpec, LoraSpec
+from gossamer.training.spec.adapter_pretraining import with_tuning_steps
+from gossamer.training.spec.models import LoraSpec
 from gossamer.training.spec.pretraining import is_pretraining
 from gossamer.training.spec.run_spec import (
     canonical_bytes,
@@ -21,17 +19,7 @@ from gossamer.training.spec.run_spec import (
     spec_from_bytes,
 )
 from gossamer.training.spec.token_rows import BITMAP_BYTES_MAX, ROWS_MAX, pack_rows, unpack_rows
-
-IDS = tuple(random.Random(0).sample(range(262_144), 40_000))
-QWEN3_8B = AdapterPretraining(
-    width=4096, values_per_rank=2_727_936, values_per_row=8192, frequent_ids=IDS, for_gpus=True
-)
-
-
-def planned(rules, tokens):
-    model = HuggingFaceSpec(lora=LoraSpec(), context=2048)
-    draft = fine_tuning_run("a", model=model, source="text", parameters=1, accelerated=True)
-    return rules.sized(rules.applied_to(draft), tokens)
+from tests.training.spec.teaching_plans import IDS, QWEN3_8B, planned
 
 
 @pytest.mark.parametrize(

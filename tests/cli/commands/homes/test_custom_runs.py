@@ -66,7 +66,7 @@ def custom_home(home):
 def test_status_shows_logged_values_even_if_one_is_not_a_number(gossamer, node):
     node.status = custom_status(logged={"accuracy": 0.75, "lr": 3e-5, "norm": math.nan})
     text = gossamer("status").out
-    assert "step 50  training" in text
+    assert "50 steps taken here  training" in text
     assert "loss -0.5000 on training data  0.25 steps/s" in text
     assert "accuracy 0.7500, lr 3.00e-05, norm nan" in text
     assert "1 idle" in text
