@@ -73,13 +73,13 @@ def export(
         ),
     ] = None,
     merged: Annotated[
-        bool | None,
+        bool,
         typer.Option(
-            "--merged/--adapters",
-            help="For LoRA runs, fold the adapters into the base model and export the full model, or export only"
-            " them. The default is the full model if embeddings were trained. A GGUF file always holds the full model.",
+            "--merged",
+            help="For LoRA runs, fold the adapters into the base model and export the full model. A GGUF file"
+            " always holds the full model.",
         ),
-    ] = None,
+    ] = False,
     quantize: Annotated[
         Literal["q8_0", "q4_k_m"] | None,
         typer.Option(
@@ -113,10 +113,6 @@ def export(
         raise typer.BadParameter(
             "a branch has only its last merge, so leave out --which", param_hint="--branch"
         )
-    if merged is False and out.suffix.lower() == ".gguf":
-        raise typer.BadParameter(
-            "a GGUF file holds the whole model, so name a folder", param_hint="--adapters"
-        )
     out = out.resolve()
     try:
         request = Export(
@@ -133,7 +129,7 @@ def export(
     if (spec := custom_spec(common.home, chosen.id if chosen else None)) is not None:
         _check_state_dict(request, spec)
     before = _modified_ns(out)
-    format_flags = [] if merged is None else ["--merged" if merged else "--adapters"]
+    format_flags = ["--merged"] if merged else []
     format_flags += ["--dtype", dtype] if dtype else []
     format_flags += ["--quantize", quantize] if quantize else []
     format_flags += ["--run", chosen.id.hex()[:16]] if chosen else []
@@ -172,8 +168,6 @@ def _check_state_dict(request: Export, spec: RunSpec) -> None:
 def _summary(answer: dict[str, Any], request: Export) -> Iterator[str]:
     yield f"wrote    {answer['path']}  ({format_bytes(answer['bytes'])})"
     yield f"weights  {answer['weights_hash']}"
-    if answer.get("has_merged_adapters") and not (request.merged or request.is_gguf):
-        yield "model    the whole model, because not every program reads trained embeddings; or pass --adapters"
     if base := answer.get("base"):
         yield f"base     {base}"
     if request.which == "best":

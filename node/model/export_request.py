@@ -24,8 +24,8 @@ class Export(Params, frozen=True):
     """None means fp32 for a safetensors file, and otherwise the base model's dtype."""
     which: Literal["anchor", "live", "best"] | None = None
     """None means the last merge, unless the best one is clearly better."""
-    merged: bool | None = None
-    """Whether to merge the adapters into the base model. None does so if they have trained embeddings."""
+    merged: bool = False
+    """Whether to merge the adapters into the base model."""
     quantize: Literal["q8_0", "q4_k_m"] | None = None
     """The format of the matrices in a GGUF file. None means ``dtype``."""
     branch: int | None = None
@@ -40,7 +40,6 @@ class Export(Params, frozen=True):
         return PurePath(self.path).suffix.lower() == ".gguf"
 
     def merges_adapters(self, spec: RunSpec) -> bool:
-        """Servers such as SGLang would drop the trained embeddings of adapters without a word."""
         if not spec.lora or PurePath(self.path).suffix == WEIGHTS_SUFFIX:
             return False
-        return self.is_gguf or (spec.lora.trains_embeddings if self.merged is None else self.merged)
+        return self.is_gguf or self.merged

@@ -147,7 +147,6 @@ def write_result(
         "choice": choice_text(provenance.curve) if better and request.which == "best" else None,
         "epochs_read": _epochs_read(spec, record),
         "finished_without": list(record.finished_without),
-        "has_merged_adapters": merged,
         "base": four_bit and ", because ".join(filter(None, (four_bit.text, four_bit.obstacle))),
         **details,
     }

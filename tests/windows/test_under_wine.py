@@ -145,11 +145,9 @@ def test_mixed_swarm(wine: Wine, linux: Process, tmp_path: Path) -> None:
 
     wine.gossamer("finish", "--now", *home)
     wait_for(lambda: {status_in(each).get("phase") for each in (ours, theirs)} == {"finished"}, node, linux)
-    assert (
-        gossamer("export", "--adapters", "--home", theirs, "--out", tmp_path / "from-linux").returncode == 0
-    )
+    assert gossamer("export", "--home", theirs, "--out", tmp_path / "from-linux").returncode == 0
     for _ in range(2):  # The second export replaces the first.
-        wine.gossamer("export", "--adapters", *home, "--out", "from-windows")
+        wine.gossamer("export", *home, "--out", "from-windows")
     assert_same_export(tmp_path / "from-linux", tmp_path / "from-windows")
     assert wine.ask("eval", *home)["loss"] > 0
     assert wine.ask("sample", *home, "The café")["text"]

@@ -209,9 +209,7 @@ def write_card(
 {sections}"""
 
 
-ROWS_WARNING = (
-    "SGLang silently ignores the trained embeddings of these adapters, and vLLM and llama.cpp refuse them"
-)
+ROWS_WARNING = "these adapters have trained embeddings, so SGLang, vLLM and llama.cpp refuse them"
 
 _PLAIN_COMPLETIONS = (
     "Prompts and completions were trained as plain text, so pass a prompt without the chat template."

@@ -64,7 +64,7 @@ async def teach():
             output("finish", "--now", "--home", "ada")
             for node in both:
                 await logged(node, "run finished")
-                output("export", "--home", node.name, "--adapters", "--out", f"{node.name}-adapters")
+                output("export", "--home", node.name, "--out", f"{node.name}-adapters")
             (status,) = await until([bo], lambda each: each[0].result is not None)
     return status.result
 

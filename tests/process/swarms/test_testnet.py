@@ -120,7 +120,7 @@ def test_two_nodes_and_one_alone_end_with_one_model(tmp_path: Path, spec_file: P
 @pytest.mark.parametrize(
     ("options", "weights"),
     [
-        ("--share-data", "model.safetensors"),
+        ("--share-data", "adapter_model.safetensors"),
         ("--from-scratch", "model.safetensors"),
         ("--one-byte", "adapter_model.safetensors"),
     ],

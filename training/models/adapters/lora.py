@@ -8,6 +8,7 @@ parameter names and the file format, and is imported lazily.
 from __future__ import annotations
 
 import math
+import re
 import sys
 import warnings
 from collections.abc import Callable, Iterator, Mapping
@@ -77,9 +78,14 @@ def turn_off(model: Any) -> None:
 
 
 def adapter_config(model: Any, lora: LoraSpec) -> Any:
-    """Return peft's config for the adapters that ``model`` has."""
+    """Return peft's config for the adapters that ``model`` has.
+
+    SGLang would drop trained rows without a word. It refuses layers that are named by a pattern, which peft allows.
+    """
     config = _config(lora, {name: layer.get_base_layer() for name, layer in _adapted(model)})
     config.trainable_token_indices = token_deltas.trained_rows(model) or None
+    if config.trainable_token_indices:
+        config.target_modules = rf"(.*\.)?({'|'.join(map(re.escape, sorted(config.target_modules)))})"
     return config
 
 

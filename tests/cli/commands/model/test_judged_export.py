@@ -86,7 +86,7 @@ def test_a_base_model_with_an_unlearned_template_continues_text(home, base, expo
     assert "llama-completion" in export("tuned.gguf").out
     assert "im_start" not in Path("tuned.Modelfile").read_text()
     export("whole", "--merged")
-    export("adapters", "--adapters")
+    export("adapters")
     assert '"role"' not in Path("whole/README.md").read_text()
     assert Path("whole/chat_template.jinja").read_text() == CHATML
     plain = len(trainer.task.pretrained.open_tokenizer().encode("file 7").ids)
@@ -115,15 +115,14 @@ def test_a_continued_run_chats_if_an_earlier_one_had_conversations(home, base, h
     assert chats_after(spec, Pretrained.read(base), base, has_conversations=False) == has_conversations
 
 
-def test_trained_rows_are_merged_unless_adapters_are_asked_for(gossamer, home, tmp_path, export):
+def test_adapters_with_trained_rows_name_their_layers_in_a_way_that_sglang_refuses(home, tmp_path, export):
     save_model(tmp_path / "base", "llama")
     store_text_run(home, tmp_path / "base", ROWS)
-    assert "--adapters" in export("whole").out
-    assert not Path("whole/adapter_config.json").exists()
-    assert "SGLang" in export("small", "--adapters").err
+    assert "SGLang" in export("small").err
     assert "SGLang" in Path("small/README.md").read_text()
-    assert Path("small/adapter_config.json").exists()
-    assert gossamer("export", "--out", "small.gguf", "--adapters").code == ExitCode.USAGE
+    pattern = json.loads(Path("small/adapter_config.json").read_text())["target_modules"]
+    assert re.fullmatch(pattern, "model.layers.0.self_attn.q_proj")
+    assert not re.fullmatch(pattern, "lm_head")
 
 
 @pytest.mark.parametrize("kind", ["llama", "gpt2"])
@@ -139,14 +138,16 @@ def test_4_bit_adapters_are_merged_into_the_base_that_suits_them(home, tmp_path,
     def logits_of(folder):
         return transformers.AutoModelForCausalLM.from_pretrained(folder)(tokens).logits
 
-    assert "were not tried, because" in export("unmeasured").out
+    assert "were not tried, because" in export("unmeasured", "--merged").out
     monkeypatch.setenv("GOSSAMER_DATA_PATH", str(tmp_path / "texts"))
-    rounded, original = map(float, re.findall(r"\d\.\d{4}", export("chosen").out.partition("\nbase ")[2]))
+    rounded, original = map(
+        float, re.findall(r"\d\.\d{4}", export("chosen", "--merged").out.partition("\nbase ")[2])
+    )
     assert rounded == pytest.approx(trainer.scorer.losses(weights).mean, abs=1e-4)
     assert rounded != original
     assert f"{original:.4f}" in Path("chosen/README.md").read_text()
     monkeypatch.setattr(HeldOutScorer, "compare_bases", lambda *_: BaseLosses(2.0, 1.0, 100))
-    export("original")
+    export("original", "--merged")
     trained, expected = trainer.task.model(tokens).float(), "original" if original < rounded else "unmeasured"
     assert torch.equal(logits_of("chosen"), logits_of(expected))
     assert 3 * relative_error(logits_of("unmeasured"), trained) < relative_error(
@@ -191,7 +192,7 @@ def test_transformers_and_llama_cpp_give_the_answer_of_chat(home, tmp_path, expo
     answer = chat("--which", "live")["text"]
     assert answer.strip()
     assert answer != chat("--which", "base")["text"]
-    export("tuned")
+    export("tuned", "--merged")
     assert transformers_answer("tuned", "file 7", 8) == answer
     export("tuned.gguf")
     options = "-n 8 --temp 0 --jinja -cnv --single-turn --no-display-prompt --threads 1 --device none -c 256"

@@ -63,6 +63,7 @@ def test_every_option_is_repeated_in_the_command_for_the_real_run():
         "--for": "90m",
         "--traffic": "none",
         "--held-out": "0",
+        "--language": "cy",
         "--learning-rate": "0.001",
         "--steward": Identity.generate().peer,
     }
