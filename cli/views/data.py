@@ -93,7 +93,7 @@ def comparison_lines(candidates: Sequence[Candidate]) -> Iterator[str]:
     for each in candidates:
         if each.error:
             yield f"{visible(each.model)} cannot be trained: {visible(each.error)}"
-    yield "The figures are estimates for the default plan, with one member. `gossamer train new` prints the rest."
+    yield "The figures are estimates for the default plan, with one member."
 
 
 def _comparison_row(candidate: Candidate, fewest: int) -> list[str]:

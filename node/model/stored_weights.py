@@ -37,6 +37,7 @@ from gossamer.training.outer.partitions import Partitions
 from gossamer.training.outer.state import OuterState, decode_state, merge_partitions
 from gossamer.training.serialization import read_safetensors
 from gossamer.training.spec.run_spec import RunSpec
+from gossamer.training.spec.schedules import Schedule
 
 T = TypeVar("T")
 
@@ -131,7 +132,12 @@ def unmerged_steps(run: StoredRun, checkpoint: Checkpoint | None) -> dict[str, i
     tokens = int(progress["tokens"])
     merged = min(settled) if settled else tokens
     return far_behind(
-        run.spec, step=int(progress["step"]), tokens=tokens, tokens_merged=merged, point=head.record.point
+        run.spec,
+        Schedule.of(run.spec).merge_points,
+        step=int(progress["step"]),
+        tokens=tokens,
+        tokens_merged=merged,
+        point=head.record.point,
     )
 
 

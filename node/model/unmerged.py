@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+
 from gossamer.training.spec.run_spec import RunSpec
-from gossamer.training.spec.schedules import Schedule
 
 FAR_SHARE = 0.1
 """Warn if the merge lacks more than this fraction of the steps taken."""
@@ -12,18 +13,17 @@ FAR_INTERVALS = 2
 
 
 def far_behind(
-    spec: RunSpec, *, step: int, tokens: int, tokens_merged: int, point: int
+    spec: RunSpec, points: Sequence[float], *, step: int, tokens: int, tokens_merged: int, point: int
 ) -> dict[str, int] | None:
     """Return ``{steps, of}``, roughly how many local steps the last merge lacks, or None if it lacks only a few.
 
     The node trained on ``tokens`` in ``step`` steps, ``tokens_merged`` of them before the merge. ``point`` is
-    the merge's position in the schedule. A run's final merge is its result and is never reported as behind.
+    the merge's position among the schedule's ``points``. A run's final merge is never reported as behind.
     """
     if spec.is_custom:  # A token is a step of this member's own programs, and merges have no fixed interval.
         lacking = tokens - tokens_merged
         return {"steps": lacking, "of": tokens} if lacking > FAR_SHARE * tokens else None
-    points = Schedule.of(spec).merge_points
-    if not tokens or (point >= len(points) and points[-1:] == (1.0,)):
+    if not tokens or (point >= len(points) and 1.0 in points[-1:]):
         return None
     steps = round(step * (tokens - tokens_merged) / tokens)
     if steps <= min(FAR_SHARE * step, FAR_INTERVALS * spec.train.steps / max(1, len(points))):

@@ -378,6 +378,7 @@ class WeightsMode:
             return Provenance(best.tokens, merges.loss_at_start, best.report, curve=curve)
         behind = far_behind(
             self.node.spec,
+            self.schedule.merge_points,
             step=self.trainer.step,
             tokens=self.trainer.tokens,
             tokens_merged=self.merge_host.progress.settled,

@@ -16,6 +16,7 @@ from gossamer.node.model.unmerged import far_behind
 from gossamer.node.result.examples import Example
 from gossamer.node.status import Contributions, MemberContribution
 from gossamer.training.spec.run_spec import parse_run_spec
+from gossamer.training.spec.schedules import Schedule
 from tests.cli.fake_node import MERGE, status_of
 from tests.node.daemon.dashboard.canned import CURVE
 from tests.node.result.canned import result_of
@@ -135,7 +136,14 @@ def test_early_stop_shows_how_to_resume(summary_in, capsys, tmp_path, checkpoint
     [(900, 420, 42, 480), (900, 870, 87, 30), (900, 890, 89, None), (17, 10, 1, 7), (1300, 1000, 100, None)],
 )
 def test_a_merge_is_far_behind_unless_it_is_recent_or_final(step, merged_at, point, missing):
-    behind = far_behind(SPEC, step=step, tokens=64 * step, tokens_merged=64 * merged_at, point=point)
+    behind = far_behind(
+        SPEC,
+        Schedule.of(SPEC).merge_points,
+        step=step,
+        tokens=64 * step,
+        tokens_merged=64 * merged_at,
+        point=point,
+    )
     assert behind == (missing and {"steps": missing, "of": step})
 
 
