@@ -1,6 +1,7 @@
 """A browser follows real nodes through a private run, a language run and a restart."""
 
 import json
+import socket
 from pathlib import Path
 
 import pytest
@@ -23,7 +24,13 @@ def node(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     save_model(tmp_path / "model", "llama", chat=CHATML)
     edit_json(tmp_path / "model" / "config.json", max_position_embeddings=256)
-    return member("ada")
+    node = member("ada")
+    with socket.create_server(
+        ("127.0.0.1", 0)
+    ) as taken:  # The node keeps to its spare port, whatever other tests use.
+        with node.home.config_file.open("a") as config:
+            config.write(f"dashboard_port = {taken.getsockname()[1]}\n")
+        yield node
 
 
 def page_address(node):
