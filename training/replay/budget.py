@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import math
 from typing import NamedTuple
 
+from gossamer.training.spec.models import HuggingFaceSpec
 from gossamer.training.spec.run_spec import RunSpec
 
 WEIGHT = 3.0
@@ -12,8 +14,16 @@ TIME_SHARE = 0.1
 """Writing takes at most this much of the time of a member's steps."""
 USES = 8
 """Writing goes on only until an average token is replayed this many times."""
+TEXT_TOKENS_MIN = 56
 POOL_TOKENS_MAX = 1 << 23
 POOL_BYTES_PER_TOKEN = 40
+
+
+def sequence_length(spec: RunSpec, *, chats: bool) -> int:
+    """Every step should replay something, because an update is normalized. Only texts can be short enough for that."""
+    assert isinstance(spec.model, HuggingFaceSpec)
+    context = spec.model.context
+    return context if chats else min(context, max(TEXT_TOKENS_MIN, math.ceil(tokens_per_step(spec))))
 
 
 def time_factor(share: float) -> float:

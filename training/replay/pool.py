@@ -41,7 +41,7 @@ class Pool:
 
     def __init__(self, folder: Path, context: int) -> None:
         self._folder = folder
-        self._context = context
+        self.context = context
         self._files: dict[Path, _File] = {}
         self.refresh()
 
@@ -51,7 +51,7 @@ class Pool:
 
     @property
     def tokens(self) -> int:
-        return self._context * sum(each.sequences for each in self._files.values())
+        return self.context * sum(each.sequences for each in self._files.values())
 
     @property
     def seconds(self) -> float:
@@ -70,7 +70,7 @@ class Pool:
     def add(self, writings: Sequence[Writing], shared: int, seconds: float) -> None:
         """The first ``shared`` tokens of each text have no draws. Raises OSError."""
         self._folder.mkdir(parents=True, exist_ok=True)
-        arrays = _packed(writings, shared, self._context)
+        arrays = _packed(writings, shared, self.context)
         write_atomically(self._path(self.batches), save(arrays, {"seconds": repr(seconds)}))
         self.refresh()
 
@@ -82,7 +82,7 @@ class Pool:
             tokens_1T, positions_1T, draws_1TK = (
                 file.get_slice(name)[row : row + 1] for name in ("tokens", "positions", "draws")
             )
-        picks_1T1 = np.random.default_rng(rng.getrandbits(64)).integers(DRAWS, size=(1, self._context, 1))
+        picks_1T1 = np.random.default_rng(rng.getrandbits(64)).integers(DRAWS, size=(1, self.context, 1))
         targets_1T = np.take_along_axis(draws_1TK, picks_1T1, 2)[..., 0].astype(np.int64)
         return PackedSequences(tokens_1T, positions_1T, targets_1T)
 

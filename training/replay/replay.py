@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 
 from gossamer.training.models.tuning.tuned_model import TunedModel
-from gossamer.training.replay.budget import Spent, tokens_per_step, writing_time
+from gossamer.training.replay.budget import Spent, sequence_length, tokens_per_step, writing_time
 from gossamer.training.replay.pool import Pool
 from gossamer.training.replay.writer import Writer
 from gossamer.training.spec.run_spec import RunSpec
@@ -27,8 +27,8 @@ class Replay:
         seed: bytes,
         clock: Callable[[], float] = time.perf_counter,
     ) -> None:
-        self._context = tuned.spec.context
         self._tokens_per_step = tokens_per_step(spec)
+        self._context = sequence_length(spec, chats=tuned.base_chats)
         self.pool = Pool(folder, self._context)
         self._writer = Writer(tuned, self.pool, seed, clock)
         self._seed = seed

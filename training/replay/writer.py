@@ -60,7 +60,7 @@ class Writer:
         rng = random.Random(b"%b%d" % (self._seed, self._pool.batches))
         scripts = self._scripts.sample(self._texts, rng)
         texts = Lockstep(self._model, scripts, self._scripts.sampling, seed=rng.getrandbits(63), draws=DRAWS)
-        length = min(self._tuned.spec.context, LENGTH_MAX)
+        length = min(self._pool.context, LENGTH_MAX)
         if texts.shared >= length:
             raise GossamerError("the chat template alone fills the run's context")
         seconds, began_s = 0.0, self._clock()
