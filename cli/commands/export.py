@@ -168,6 +168,8 @@ def _check_state_dict(request: Export, spec: RunSpec) -> None:
 def _summary(answer: dict[str, Any], request: Export) -> Iterator[str]:
     yield f"wrote    {answer['path']}  ({format_bytes(answer['bytes'])})"
     yield f"weights  {answer['weights_hash']}"
+    if answer.get("has_rows"):
+        yield "note     SGLang, vLLM and llama.cpp refuse adapters with trained embeddings; for them, add --merged"
     if base := answer.get("base"):
         yield f"base     {base}"
     if request.which == "best":

@@ -30,7 +30,7 @@ from gossamer.training.models.definition.extras import INSTALL
 from gossamer.training.models.formats.base_weights import BaseError
 from gossamer.training.models.tuning.tuned_model import TunedModel
 from gossamer.training.publish.companion_files import write_companions
-from gossamer.training.publish.model_card import ROWS_WARNING, ModelCard, TrainingRecord, private_card
+from gossamer.training.publish.model_card import ModelCard, TrainingRecord, private_card
 from gossamer.training.publish.model_folder import (
     ModelFolderError,
     check_base_not_overwritten,
@@ -113,8 +113,8 @@ def write_result(
                 has_base=not lost_base,
                 rounded=rounded,
             )
-            has_loose_rows = not merged and spec.lora and spec.lora.trains_embeddings
-            details = {"notes": [note for note in (lost_base, has_loose_rows and ROWS_WARNING) if note]}
+            details = {"notes": [lost_base]} if lost_base else {}
+            details |= {"has_rows": True} if not merged and spec.lora and spec.lora.trains_embeddings else {}
             size, kind = written.bytes, str(written.kind)
         else:
             out = out / FILE_NAME if out.is_dir() else out

@@ -8,11 +8,13 @@ from contextlib import closing
 from functools import cached_property, partial
 
 import msgspec
+import structlog
 import torch
 from blake3 import blake3
 from msgspec.structs import replace
 from torch import Tensor
 
+from gossamer.common.errors import GossamerError
 from gossamer.common.out_of_memory import explain_out_of_memory
 from gossamer.training.chat.chat_check import ChatCheck
 from gossamer.training.chat.prompts import ChatFormat
@@ -33,6 +35,8 @@ ENTRIES_MAX = 128
 REMEMBERED_MAX = 16
 COMPARED_TOKENS = 8192
 """Two bases are compared on about this many, because every batch reads the whole original model from disk."""
+
+log = structlog.get_logger()
 
 
 class DocumentLosses(msgspec.Struct, frozen=True):
@@ -167,8 +171,15 @@ class HeldOutScorer:
             for number, passages in enumerate(task.held_out_passages())
         )
         mixed = [replace(each, scores=scores) for each, scores in zip(losses.mixed, others, strict=True)]
-        chat = self._chat_check and self.chat_scores(self._chat_check, weights)
-        return replace(losses, scores=first, mixed=mixed, chat=chat)
+        return replace(losses, scores=first, mixed=mixed, chat=self._chat(weights))
+
+    def _chat(self, weights: Mapping[str, Tensor]) -> ChatScores | None:
+        """The other figures hold even if the model cannot answer, for example because it has diverged."""
+        try:
+            return self.chat_scores(self._chat_check, weights) if self._chat_check else None
+        except GossamerError as error:
+            log.warning("cannot measure whether the model still chats", reason=error.what)
+            return None
 
     @torch.inference_mode()
     def _measure(self, weights: Mapping[str, Tensor], bytes_max: int | None) -> DocumentLosses:

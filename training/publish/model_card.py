@@ -173,7 +173,7 @@ def write_card(
     if gguf:
         syntax, library, example = "sh", "gguf", _gguf_example(gguf, chats=chats and not is_plain)
     notes = [_WITH_BASE] if base.is_included else []
-    notes += [f"{ROWS_WARNING}."] if adapter and model.lora and model.lora.trains_embeddings else []
+    notes += [_WITH_ROWS] if adapter and model.lora and model.lora.trains_embeddings else []
     notes += [_PLAIN_COMPLETIONS] if is_plain else []
     if missing := card.record.finished_without:
         notes.append(f"The exporting member {_escaped(apart_text(missing))}.")
@@ -209,7 +209,7 @@ def write_card(
 {sections}"""
 
 
-ROWS_WARNING = "these adapters have trained embeddings, so SGLang, vLLM and llama.cpp refuse them"
+_WITH_ROWS = "These adapters have trained embeddings, so SGLang, vLLM and llama.cpp refuse them."
 
 _PLAIN_COMPLETIONS = (
     "Prompts and completions were trained as plain text, so pass a prompt without the chat template."

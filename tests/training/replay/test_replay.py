@@ -231,6 +231,15 @@ def test_a_base_model_replays_plain_text_and_has_no_chat_check(tmp_path):
     assert run.trainer.scorer.with_scores(run.weights).chat is None
 
 
+def test_the_scores_do_not_depend_on_the_chat_check(tmp_path, log_entries):
+    save_model(tmp_path / "base", "llama", chat=CHATML)  # Its context is too short for the questions.
+    write_stories(tmp_path / "texts")
+    run = Run(tmp_path)
+    losses = run.trainer.scorer.with_scores(run.weights)
+    assert (losses.chat, losses.bits_per_byte > 0) == (None, True)
+    assert any("still chats" in each["event"] for each in log_entries)
+
+
 def test_answers_end_only_with_the_end_of_a_turn(tmp_path):
     model = save_model(tmp_path, "llama", chat=CHATML)
     end = json.loads((tmp_path / "generation_config.json").read_text())["eos_token_id"]

@@ -118,7 +118,7 @@ def test_a_continued_run_chats_if_an_earlier_one_had_conversations(home, base, h
 def test_adapters_with_trained_rows_name_their_layers_in_a_way_that_sglang_refuses(home, tmp_path, export):
     save_model(tmp_path / "base", "llama")
     store_text_run(home, tmp_path / "base", ROWS)
-    assert "SGLang" in export("small").err
+    assert "SGLang" in export("small").out
     assert "SGLang" in Path("small/README.md").read_text()
     pattern = json.loads(Path("small/adapter_config.json").read_text())["target_modules"]
     assert re.fullmatch(pattern, "model.layers.0.self_attn.q_proj")
