@@ -12,7 +12,7 @@ WEIGHT = 3.0
 """A replayed token counts this many times in the loss, which costs less time than replaying more."""
 TIME_SHARE = 0.1
 """Writing takes at most this much of the time of a member's steps."""
-USES = 8
+USES = 4
 """Writing goes on only until an average token is replayed this many times."""
 TEXT_TOKENS_MIN = 56
 POOL_TOKENS_MAX = 1 << 23
