@@ -1,6 +1,7 @@
 """A run that overfits: commands use the better merge and say so, and ``--which merged`` selects the last."""
 
 import json
+import math
 import random
 from functools import partial
 
@@ -97,7 +98,11 @@ async def test_best_merge_is_offered_and_used(gossamer, home, tmp_path, monkeypa
         "best": best_loss,
         "merged": status.last_merge.loss_merged,
     }.items():
-        assert await answer("eval", "--which", which) == base | {"loss": pytest.approx(loss, abs=1e-4)}
+        figures = {
+            "loss": pytest.approx(loss, abs=1e-4),
+            "bits_per_byte": pytest.approx(loss / math.log(2), abs=2e-4),
+        }
+        assert await answer("eval", "--which", which) == base | figures
     start = (await answer("train", "continue", "more.toml", "--remaining"))["start"]
     assert status.result.choice_text in (await run("train", "continue", "again.toml")).out
     assert (await answer("train", "continue", "last.toml", "--which", "merged"))["start"] != start
