@@ -31,8 +31,7 @@ def dashboard(
 ) -> None:
     """Open the dashboard in a browser.
 
-    The dashboard shows the swarm, the loss curves and the result, and compares the answers of the base and the tuned
-    model. It can pause the node, create an invite and show held-out data, so do not share its address.
+    It can pause the node, create an invite and show held-out data, so do not share its address.
     """
     from gossamer.node.daemon.control.socket import NoDaemon
     from gossamer.node.runs.past_runs import has_model, past_run

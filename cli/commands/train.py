@@ -26,7 +26,7 @@ from gossamer.cli.inputs.new_run_options import (
 )
 from gossamer.cli.inputs.run_ids import StoredRun, find_run
 from gossamer.cli.inputs.settings import PlanningFlags
-from gossamer.cli.inputs.weights import WeightsChoice, weights_kind
+from gossamer.cli.inputs.weights import WEIGHTS_HELP, WeightsChoice, weights_kind
 from gossamer.common.system import shell
 from gossamer.node.planning.data_files import configured_data
 from gossamer.node.planning.request import RunRequest
@@ -54,8 +54,7 @@ def new(
         bool,
         typer.Option(
             "--public",
-            help="Prepare the run for untrusted members: two members compute each sum, and newcomers must earn their"
-            " weight and their vote. This home's key becomes its steward.",
+            help="Write the rules for untrusted members, with this home's key as the steward.",
         ),
     ] = False,
 ) -> None:
@@ -133,8 +132,7 @@ def continue_last(
         WeightsChoice | None,
         typer.Option(
             "--which",
-            help="Weights to start from: this node's own (live), the last merge (merged), or the merge with the"
-            " lowest held-out loss (best). Defaults to live, unless the best merge is clearly better than the last.",
+            help=f"{WEIGHTS_HELP} Defaults to live, unless the best merge is clearly better than the last.",
         ),
     ] = None,
     remaining: Annotated[

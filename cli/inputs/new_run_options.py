@@ -184,7 +184,7 @@ _DATA_LICENSE = _option(
 )
 _NAME = _option(
     "--name",
-    "Name of the run, which lists of runs and swarms show. Defaults to the name of the model or the spec file.",
+    "Name of the run. Defaults to the name of the model or the spec file.",
     metavar="NAME",
 )
 _STEWARD = _option(
@@ -196,13 +196,12 @@ _STEWARD = _option(
 )
 _LORA = _option(
     "--lora",
-    "Train LoRA adapters and keep --model frozen. This is the default, except in `gossamer train new`. On a large"
-    " amount of plain text, the run continues pretraining, with larger adapters and trained embeddings.",
+    "Train LoRA adapters and keep --model frozen. This is the default, except in `gossamer train new`. On plain"
+    " text, some embeddings are trained too.",
 )
 _RANK = _option(
     "--rank",
-    "Rank of the LoRA adapters, which implies --lora. Defaults to 16, and to as much as 128 for a large amount of"
-    " plain text.",
+    "Rank of the LoRA adapters, which implies --lora. Usually 16, and up to 128 for much plain text.",
     metavar="N",
     min=1,
     max=RANK_MAX,
@@ -218,16 +217,15 @@ TrafficOption = Annotated[
     int | None,
     _option(
         "--traffic",
-        "The most that a member may send and receive together in 30 days, such as 200GB, or none. Merges become less"
-        " frequent if the run would need more. Defaults to 400GB, or to the budget of the run that is continued.",
+        "The most that a member may send and receive together in 30 days, such as 200GB, or none. Defaults"
+        " to 400GB, or to the budget of the run that is continued.",
         metavar="SIZE",
         parser=_checked_traffic,
     ),
 ]
 _FULL = _option(
     "--full",
-    "Train all weights of --model instead of LoRA adapters. On a large amount of plain text, the run gets the steps"
-    " and rates of continued pretraining.",
+    "Train all weights of --model instead of LoRA adapters.",
 )
 _FROM_SCRATCH = _option(
     "--from-scratch",
@@ -243,8 +241,7 @@ _SIZE = _option(
 )
 _ONE_BYTE = _option(
     "--one-byte",
-    "Train small adapters in one-byte mode, for links that are too slow or too intermittent for merges, and for"
-    " machines that can only run the model. Needs --model.",
+    "Train small adapters in one-byte mode, for very slow links or very little memory. Needs --model.",
 )
 _SIZED_FOR = _option(
     "--sized-for",

@@ -41,9 +41,7 @@ _PUBLIC = typer.Option(
     "--public",
     help="Rehearse with the rules for strangers, and the first node as the steward. The testnet is not announced.",
 )
-_PRIVATE = typer.Option(
-    "--private", help="Add --private to the command for the real run. A testnet itself is always private."
-)
+_PRIVATE = typer.Option("--private", help="Not needed, because testnets and new runs are private.")
 _KEEP = typer.Option("--keep", help="Keep the nodes running after the final report.")
 _FRESH = typer.Option("--fresh", help="Delete an earlier testnet in the folder instead of resuming it.")
 _DETACH = typer.Option("--detach", help="Run in the background. Implies --keep.")

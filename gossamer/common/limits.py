@@ -16,7 +16,7 @@ class Limits:
     peers_max: int = 64
     """Maximum number of connected peers."""
     peers_inbound_max: int = 56
-    """Maximum number of peers with inbound connections, which leaves slots for the node's own dials."""
+    """Maximum number of peers with inbound connections."""
     streams_per_peer_max: int = 32
     """Maximum number of inbound streams that one peer may have open."""
     dial_timeout_s: float = 10.0
@@ -24,16 +24,15 @@ class Limits:
     handshakes_max: int = 128
     """Maximum number of inbound connections whose handshake has not finished."""
     handshakes_per_address_max: int = 32
-    """Maximum number of unfinished inbound handshakes from one IP address, so that one host cannot take every slot."""
+    """Maximum number of unfinished inbound handshakes from one IP address."""
     stream_timeout_s: float = 15.0
     """Seconds allowed to negotiate a stream's protocol, and for a write to make progress."""
     peer_silence_s: float = 12.0
     """Seconds without any data or ping reply after which a peer is disconnected."""
     receive_window_bytes: int = 1 << 20
-    """Maximum unread bytes per stream (at least 256 KiB). A peer that sends more is disconnected. A fast blob
-    fetch gets 12 MiB more."""
+    """Maximum unread bytes per stream (at least 256 KiB). A fast blob fetch gets 12 MiB more."""
     peer_events_max: int = 256
-    """Maximum number of unread connection events per subscriber. Beyond it the oldest is dropped."""
+    """Maximum number of unread connection events per subscriber."""
 
     # relays
     relay_reservations_max: int = 64
@@ -45,13 +44,13 @@ class Limits:
     relay_circuits_per_peer_max: int = 16
     """Maximum number of relayed circuits that have the same peer as source or target."""
     relay_circuit_bytes_max: int = 4 << 30
-    """Bytes, in both directions together, after which a relayed circuit is closed. It may be reopened."""
+    """Bytes, in both directions together, after which a relayed circuit is closed."""
     relay_circuit_s_max: float = 6 * 3600.0
     """Seconds after which a relayed circuit is closed."""
 
     # messages
     frame_bytes_max: int = 1 << 20
-    """Maximum size of one message in bytes, checked before it is parsed."""
+    """Maximum size of one message."""
     cbor_depth_max: int = 8
     """Maximum nesting depth of a message."""
     call_timeout_s: float = 15.0
@@ -61,7 +60,7 @@ class Limits:
     members_max: int = 1024
     """Maximum number of members that a node tracks, including itself."""
     notice_bytes_max: int = 16 << 10
-    """Maximum size in bytes of one signed register, such as a heartbeat, including its body."""
+    """Maximum size of one signed register, such as a heartbeat."""
     notices_per_author_max: int = 8
     """Maximum number of signed registers stored per member."""
     notices_per_swap_max: int = 256
@@ -77,15 +76,14 @@ class Limits:
 
     # blobs
     shard_bytes_max: int = 8 << 30
-    """Maximum size of one blob in bytes.
+    """Maximum size of one blob.
 
     Fits the initial weights of the largest model.
     """
     chunks_in_flight_per_peer: int = 4
     """Number of 1 MiB chunks requested ahead from one provider, or more if the receive window has grown to fit more."""
     chunk_turn_s: float = 300.0
-    """Seconds to wait in the queue of a blob's only provider, which sends a keep-alive every few seconds, and then for
-    one 1 MiB chunk.
+    """Seconds to wait in the queue of a blob's only provider, and then for one 1 MiB chunk.
 
     A 250 kB/s link serves one chunk to each of ``peers_inbound_max`` peers in this time.
     """
@@ -95,7 +93,7 @@ class Limits:
     """Seconds without any data after which the transfer of a chunk counts as stalled. While other chunks are arriving,
     it gets ``chunk_timeout_s``."""
     kept_chunks_bytes_max: int = 8 << 30
-    """Maximum bytes of chunks cached from failed fetches, so that a retry can resume.
+    """Maximum bytes of chunks cached from failed fetches.
 
     Fits the largest blob.
     """
@@ -111,11 +109,11 @@ class Limits:
     merging_members_max: int = 32
     """Maximum number of live members that are not paused, in a run that merges."""
     merge_participants_max: int = 1024
-    """Maximum number of members that a merge message may list as contributors, voters or absent."""
+    """Maximum number of members that a merge message may list."""
     merge_fragments_max: int = 1024
-    """Maximum number of partitions, over all fragments, that a merge message may list."""
+    """Maximum number of partitions that a merge message may list."""
     merge_frame_bytes_max: int = 4 << 20
-    """Maximum size of one merge message in bytes.
+    """Maximum size of one merge message.
 
     A merge record lists the blobs of every contributor.
     """
@@ -146,7 +144,7 @@ class Limits:
 
     # control socket
     control_line_bytes_max: int = 4 << 20
-    """Maximum size in bytes of one control-socket request or reply.
+    """Maximum size of one control-socket request or reply.
 
     Fits the status of a swarm of ``members_max`` members with full address lists.
     """

@@ -39,7 +39,6 @@ SMALL_DATA_EPOCHS = 4.0
 
 UPLINK_SHARE = 0.7
 DISK_BYTES_MIN = 64 << 20
-_MONTHLY = "0 means unlimited. When it is reached, the node disconnects until the next billing day."
 
 MeasuredLoss = Literal["start", "own", "merged", "curve"]
 
@@ -54,8 +53,7 @@ class NodeConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
     name: Annotated[
         str,
         _about(
-            "Label for this node in its own status output and metrics. Defaults to the host name."
-            " Other members never see it.",
+            "Label for this node in its own status output and metrics. Other members never see it.",
             max_length=32,
         ),
     ] = msgspec.field(default_factory=lambda: platform.node()[:32])
@@ -66,8 +64,8 @@ class NodeConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
     wait_for: Annotated[
         int,
         _about(
-            "Delay training until this many members, including this node, are ready. Set it to start a run"
-            " together. With 0, the node waits only if the swarm that it joins is waiting.",
+            "Delay training until this many members, including this node, are ready. With 0, the node waits"
+            " only if the swarm that it joins is waiting.",
             ge=0,
             le=1024,
         ),
@@ -92,8 +90,7 @@ class NodeConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
     metrics_listen: Annotated[
         str | None,
         _about(
-            "IP address and port on which to serve Prometheus metrics. Off unless set. The endpoint has no"
-            " encryption or authentication.",
+            "IP address and port on which to serve Prometheus metrics, without encryption or authentication.",
             "127.0.0.1:9464",
         ),
     ] = None
@@ -117,7 +114,7 @@ class NodeConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
         bool,
         _about(
             "Ask the router to forward the listen port (UPnP, PCP or NAT-PMP), so that peers on the internet can"
-            " connect. Turn it off if the node must not open ports on your router."
+            " connect."
         ),
     ] = True
     allow: Annotated[
@@ -157,15 +154,14 @@ class NodeConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
     relays: Annotated[
         bool,
         _about(
-            "Accept connections through relays of libp2p's public network, without listing the swarm. Turn it"
-            " on if you cannot forward a port. Implied by public."
+            "Accept connections through relays of libp2p's public network, without listing the swarm. Implied"
+            " by public."
         ),
     ] = False
     train: Annotated[
         bool,
         _about(
-            "Turn it off for a node that only keeps and serves the latest merge, so that members who are online at"
-            " different times build on each other's work. It then needs no GPU, data or base model."
+            "Turn it off for a node that only keeps and serves the latest merge. It needs no GPU, data or base model."
         ),
     ] = True
     hours: Annotated[
@@ -198,7 +194,7 @@ class NodeConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
     threads: Annotated[
         int,
         _about(
-            "Number of CPU threads for training; 0 lets torch choose. Lower it to leave cores free for other work.",
+            "Number of CPU threads for training; 0 lets torch choose.",
             ge=0,
             le=1024,
         ),
@@ -225,7 +221,7 @@ class NodeConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
         int,
         _about(
             'Upload rate limit, in bytes per second or with a unit such as "8 Mbit/s"; 0 means unlimited.'
-            " Lower it to share a slow uplink. Unlimited transfers on a LAN can slow training down.",
+            " Unlimited transfers on a LAN can slow training down.",
             ge=0,
         ),
     ] = 12_500_000
@@ -239,7 +235,7 @@ class NodeConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
         float,
         _about(
             "The share of this machine's uplink that merges may use on average, if the run has the adaptive"
-            " schedule. Lower it to leave more for others on the same connection; merges then become less frequent.",
+            " schedule. A lower share makes merges less frequent.",
             gt=0,
             le=1,
         ),
@@ -255,27 +251,31 @@ class NodeConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
     upload_bytes_per_day_max: Annotated[
         int,
         _about(
-            "Upload limit in bytes per day, for metered connections; 0 means unlimited. When it is reached, the"
-            " node disconnects until 00:00 UTC.",
+            "Upload limit in bytes per day; 0 means unlimited. When it is reached, the node disconnects until"
+            " 00:00 UTC.",
             ge=0,
         ),
     ] = 0
     download_bytes_per_day_max: Annotated[
         int,
         _about(
-            "Download limit in bytes per day, for metered connections; 0 means unlimited. When it is reached, the"
-            " node disconnects until 00:00 UTC.",
+            "Like upload_bytes_per_day_max, for downloads.",
             ge=0,
         ),
     ] = 0
     upload_bytes_per_month_max: Annotated[
-        int, _about(f"Upload limit in bytes per month; {_MONTHLY}", ge=0)
+        int,
+        _about(
+            "Upload limit in bytes per month; 0 means unlimited. When it is reached, the node disconnects until"
+            " billing_day.",
+            ge=0,
+        ),
     ] = 0
     download_bytes_per_month_max: Annotated[
-        int, _about(f"Download limit in bytes per month; {_MONTHLY}", ge=0)
+        int, _about("Like upload_bytes_per_month_max, for downloads.", ge=0)
     ] = 0
     traffic_bytes_per_month_max: Annotated[
-        int, _about(f"Limit on uploads and downloads together, in bytes per month; {_MONTHLY}", ge=0)
+        int, _about("Like upload_bytes_per_month_max, for uploads and downloads together.", ge=0)
     ] = 0
     billing_day: Annotated[
         int,
@@ -296,8 +296,7 @@ class NodeConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
     data_path: Annotated[
         Path | None,
         _about(
-            "File or folder with your training data, in the format that the run expects (text, records such as"
-            " JSONL, or .npz), or the name of a data set on the Hugging Face hub.",
+            "File or folder with your training data, or the name of a data set on the Hugging Face Hub.",
             "~/texts",
         ),
     ] = None
@@ -320,7 +319,7 @@ class NodeConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
     base_precision: Annotated[
         Literal["auto", "fp32", "bf16", "4bit"],
         _about(
-            "Precision of the frozen base model in LoRA runs. Lower precision saves memory. auto uses bf16 or"
+            "Precision of the frozen base model in LoRA runs. auto uses bf16 or"
             " fp16 if the device is fast in it, bf16 on any GPU if fp32 does not fit, and 4bit on an NVIDIA GPU if"
             " that does not fit either. 4bit needs bitsandbytes."
         ),
@@ -329,8 +328,8 @@ class NodeConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
         Literal["auto", "off", "ram", "disk"],
         _about(
             "Whether the frozen layers of a LoRA run are streamed through the device, and from where. auto streams"
-            " only if the model does not fit, from RAM if there is enough. ram and disk always stream, and accept"
-            " any cost; off refuses a model that does not fit."
+            " only if the model does not fit, from RAM if there is enough. ram and disk always stream;"
+            " off refuses a model that does not fit."
         ),
     ] = "auto"
     memory_bytes_max: Annotated[
@@ -353,7 +352,7 @@ class NodeConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
     checkpoint_activations: Annotated[
         Literal["auto", "on", "off"],
         _about(
-            "Activation checkpointing: recompute activations in the backward pass, which saves memory and takes"
+            "Recompute activations in the backward pass, which saves memory and takes"
             " about a third more time. With auto, as few layers as possible use it. With on, all do."
         ),
     ] = "auto"
@@ -384,8 +383,8 @@ class NodeConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
         _about(
             "Held-out losses to measure: start (the model before the run), own (this node's weights at the end),"
             " merged (the final merged model) and curve (merges during the run, on a sample, for at most 3% of"
-            " training time; this also keeps the best merge on disk). Remove entries to save time with large"
-            " models. The verdict and the example answers at the end need both start and merged.",
+            " training time; this also keeps the best merge on disk). The verdict"
+            " and the example answers at the end need both start and merged.",
             max_length=4,
         ),
     ] = ("start", "own", "merged", "curve")
@@ -410,7 +409,7 @@ class NodeConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
     part: Annotated[
         tuple[int, int] | None,
         _about(
-            "Train only on part k of n equal parts of the data, written k/n. New language-model runs do not need it,"
+            "Train only on part k of n equal parts of the data, written k/n. Most runs do not need it,"
             " because members with the same data divide it among themselves.",
             "1/2",
         ),

@@ -9,13 +9,16 @@ from typing import Any, Literal, get_args, get_origin
 import typer
 
 from gossamer.cli.exit_codes import ExitCode
+from gossamer.cli.inputs.weights import MODEL_HELP, WEIGHTS_HELP
 from gossamer.cli.main import app
 from scripts.reference.rendering import bounds_text, page, prose, table, table_without_repeats
 
-INTRODUCTION = """
+INTRODUCTION = f"""
 `gossamer COMMAND --help` prints the same information. Results go to standard output; progress and errors go to
 standard error. An option that corresponds to a [setting](SETTINGS.md) overrides it, and
 [applies again](JOINING.md#resuming) when the run resumes. "`A` through `B`" stands for those rows of an earlier table.
+
+Several commands take `--which`. {MODEL_HELP}
 """
 HEADER = ["Parameter", "Description"]
 COMPLETION = ("--install-completion", "--show-completion")
@@ -56,7 +59,8 @@ def _section(path: str, command: Any, shared: set[str], seen: dict[str, str]) ->
 
 def _row(parameter: Any) -> list[str]:
     assert parameter.help, f"{parameter.name} has no help text"
-    return [_name(parameter) + _value(parameter), prose(parameter.help) + _default(parameter)]
+    text = parameter.help.removeprefix(MODEL_HELP).removeprefix(WEIGHTS_HELP)
+    return [_name(parameter) + _value(parameter), prose(text) + _default(parameter)]
 
 
 def _is_argument(parameter: Any) -> bool:

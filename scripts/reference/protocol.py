@@ -40,17 +40,19 @@ COMMON_TYPES = {
 }
 """Names for the types that many fields have."""
 EXPLAINED = """
-    ShardRef Hello WantSpec SpecBytes WantPeers WantDialBack DialBack WantAdverts WantOverview WantLayout
-    DhtContact ProviderRecord ProviderClaim Find Found Provide
-    Notice NoticeClaim DataClaim NamedMerge Votes Heartbeat RecordSnapshot SnapshotVote Certificate
+    ShardRef Noted Hello WantSpec SpecBytes WantPeers WantDialBack DialBack WantAdverts WantOverview Overview
+    WantLayout Adverts MergePace Verdict PieceResult WantRecord DhtContact ProviderRecord ProviderClaim Find Found Provide
+    Notice NoticeClaim DataClaim RollbackVote NamedMerge DigestVote Votes Heartbeat
+    RecordSnapshot SnapshotVote Certificate
     Versions Swap Notices WantPresence Presence
     WantOutline Outline WantChunk WantPart ChunkFollows ChunksFollow BlobsFollow NotHeld
     WantSnapshot Snapshot PairOffer PairAccept PairBusy PairClaim PairReceipt
     WantProgramState ProgramStateOffer DecisionClaim KnownDecisions
+    WantBestMerge OfferedMerge BestMergeOffer WantBestWeights BestWeights WantMergeSeen MergeSeen
     Ballot Contribution SignedContribution ContributionClaim RosterEntry SumsSignature Standing Review
     MemberWork BranchHead Combination MergeRecord Acknowledgement AcknowledgementClaim CommittedRecord
     MergeCall AcceptedRecord MergeOffer Outbid Elsewhere SumsClaim MergeAccept MergeOutlook MergeCommit
-    MergeResults RecordNotHeld WrongSum HoldInputs WantSeeder Seeder AwaitUpdate Rejoin
+    MergePlan MergeResults RecordNotHeld WantOffer WrongSum HoldInputs WantSeeder Seeder AwaitUpdate Rejoin
     FirstBatch NextBatch FirstBatchClaim NextBatchClaim Push Quiet Loud Compare
 """.split()  # noqa: SIM905
 """The messages that the page's text explains, so that the tables need not repeat their meaning."""
@@ -78,7 +80,7 @@ def _tables(module: ModuleType) -> Iterator[str]:
     for section in re.finditer(r"^# --- (.+?) -+\n(.*?)(?=^# --- |\Z)", source, re.MULTILINE | re.DOTALL):
         names = re.findall(r"^class (\w+)\(", section[2], re.MULTILINE)
         rows = [_row(getattr(module, name)) for name in names]
-        heading = section[1][0].upper() + section[1][1:]
+        heading = section[1][0].upper() + section[1][1:].partition(":")[0]
         yield f"### {heading}"
         yield rendering.table(["Message", "Fields", "Meaning"], rows)
 

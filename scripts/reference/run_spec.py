@@ -27,8 +27,7 @@ from scripts.reference.rendering import (
 INTRODUCTION = """
 A run spec is the TOML file that describes a run: the model, the kind of data, the optimizers and the merge schedule.
 Its hash is the run id, so nodes whose specs differ in any value are in different runs. Unknown keys are rejected.
-Options that belong to one machine are [settings](SETTINGS.md). A dotted name such as `outer.rate` is the key `rate`
-in `[outer]`.
+Options that belong to one machine are [settings](SETTINGS.md).
 
 ```sh
 gossamer train new run.toml       # writes a commented spec with recommended values
@@ -42,7 +41,7 @@ uses the GPT's `schedule`, `merge` and `outer`, but without `outer.scale_with_sw
 [ALGORITHMS.md](ALGORITHMS.md) explains the defaults, and [RESEARCH.md](RESEARCH.md#other-methods) the alternatives.
 """
 TRAIN_NEW_NOTES = f"""
-`gossamer train new` and `gossamer run --model` fit a fine-tune to the data and the machine:
+`gossamer train new` and `gossamer run --model` fit a fine-tune on records to the data and the machine:
 
 | | For GPUs | For CPUs |
 |---|---|---|
@@ -65,6 +64,8 @@ MODELS: dict[str, Table] = {
 TEXT_SECTIONS = ("data", "one_byte")
 """The defaults of these sections concern only language models."""
 HEADER = ["Key", "Type", "Default", "Description"]
+WRITTEN_BY_COMMANDS = ("data.pairs.", "data.shared.", "data.mixed.", "earlier.")
+"""Users do not write these sections, so their types and defaults are left out."""
 
 
 def render() -> str:
@@ -75,7 +76,7 @@ def render() -> str:
         INTRODUCTION,
         "## Top level",
         table(HEADER, _rows(root, "", attribute_docs(RunSpec))),
-        *_sections(root, "", level=2),
+        *_sections(root, "", level=2, shown=set()),
         "## What train new writes",
         TRAIN_NEW_NOTES,
     )
@@ -99,7 +100,8 @@ def _rows(struct: schema.StructType, prefix: str, docs: dict[str, str]) -> Itera
         if not _tables_in(field.type):
             path = prefix + field.encode_name
             default = "required" if field.required else _defaults(path, field.default, selected)
-            yield [f"`{field.encode_name}`", type_text(field.type), default, prose(docs.get(field.name))]
+            values = ["", ""] if path.startswith(WRITTEN_BY_COMMANDS) else [type_text(field.type), default]
+            yield [f"`{field.encode_name}`", *values, prose(docs.get(field.name))]
 
 
 def _defaults(path: str, plain: object, selected: Table) -> str:
@@ -120,12 +122,16 @@ def _value(value: object) -> str:
     return "not set" if value in (msgspec.NODEFAULT, msgspec.UNSET) else toml_value(value)
 
 
-def _sections(parent: schema.StructType, prefix: str, level: int) -> Iterator[str]:
-    for field in parent.fields:
-        kinds = _tables_in(field.type)
-        if not kinds:
+def _sections(parent: schema.StructType, prefix: str, level: int, shown: set[str]) -> Iterator[str]:
+    """Yield the sections in ``parent``. Those that an earlier kind has ``shown`` are only named."""
+    tables = {prefix + field.encode_name: field for field in parent.fields if _tables_in(field.type)}
+    if repeated := [f"`{path}`" for path in tables if path in shown]:
+        yield f"It also takes {', '.join(repeated)}."
+    for path, field in tables.items():
+        if path in shown:
             continue
-        path = prefix + field.encode_name
+        shown.add(path)
+        kinds = _tables_in(field.type)
         yield f"{'#' * level} {path}"
         is_list = isinstance(field.type, schema.VarTupleType)
         about = prose(attribute_docs(parent.cls).get(field.name))
@@ -142,7 +148,6 @@ def _sections(parent: schema.StructType, prefix: str, level: int) -> Iterator[st
         # A key that several kinds share needs a docstring in only the first of them.
         docs: dict[str, str] = {}
         seen: dict[str, str] = {}
-        shown: list[list[str]] = []
         for kind in kinds:
             docs |= attribute_docs(kind.cls)
             heading = f'{path}.{kind.tag_field} = "{kind.tag}"'
@@ -154,9 +159,4 @@ def _sections(parent: schema.StructType, prefix: str, level: int) -> Iterator[st
             if kind.cls is MixedSourceSpec:  # It begins with the keys that it inherits.
                 seen = {"|".join(row): "data.shared" for row in rows[: len(SharedDataSpec.__struct_fields__)]}
             yield table_without_repeats(HEADER, rows, heading, seen)
-            inner = list(_sections(kind, f"{path}.", level + 1))
-            if inner and inner in shown:
-                yield f"It takes the same `[{path}.*]` tables as the kind above."
-            else:
-                yield from inner
-            shown.append(inner)
+            yield from _sections(kind, f"{path}.", level + 1, shown)

@@ -97,9 +97,7 @@ class MlpSpec(Section, frozen=True, kw_only=True, tag_field="kind", tag="mlp"):
 
 
 class LoraSpec(Section, frozen=True):
-    """Low-rank adapters (LoRA; Hu et al., arXiv 2106.09685). The base model stays frozen, and only the adapters are
-    trained, merged and sent. Models above 2 billion parameters need them.
-    """
+    """Low-rank adapters (LoRA) on a frozen base model. Models above 2 billion parameters need them."""
 
     rank: Annotated[int, Meta(ge=1, le=RANK_MAX)] = 16
     """Rank of each adapter. Merge traffic grows in proportion to it."""
@@ -110,9 +108,7 @@ class LoraSpec(Section, frozen=True):
     `q_proj,v_proj`. A name matches the end of a layer's path.
     """
     freeze_a: bool = False
-    """Train only the B matrices. This roughly halves the traffic and makes merges exact, but the adapters learn
-    less.
-    """
+    """Train only the B matrices, which roughly halves the traffic, but learns less."""
     train_tokens: Annotated[tuple[str, ...], Meta(max_length=TRAIN_TOKENS_MAX)] | UnsetType = UNSET
     """Tokens whose embeddings and rows of the output head are trained too, such as `["<|im_end|>"]`.
     The start and end tokens and those of the chat template are added when the run starts, if the base model never
@@ -169,13 +165,10 @@ class HuggingFaceSpec(Section, frozen=True, kw_only=True, tag_field="kind", tag=
     context: Annotated[int, Meta(ge=8, le=65536)] = 128
     """Sequence length, in tokens. It cannot exceed the model's own limit."""
     towers: Literal["frozen"] | UnsetType = UNSET
-    """Leave the vision and audio towers of a multimodal model out of the trained parameters. If omitted, those of
-    Gemma 3, Gemma 3n, Fuyu, GOT-OCR2 and MOSS-Transcribe are merged and sent although text never trains them. All
-    other towers are always frozen.
-    """
+    """Do not merge the vision and audio towers of a multimodal model. The plan sets it where that matters."""
     attachments: bool | UnsetType = UNSET
     """Send the model's license, `tokenizer.model`, processor configs and separate chat template for tools to all
-    members. `train new` sets it if the model has such files. Off if omitted.
+    members. The plan sets it if the model has such files.
     """
     text_start: TokenText | UnsetType = UNSET
     """The token before every plain text, instead of what the tokenizer adds. The plan sets it if the model needs one

@@ -104,7 +104,7 @@ class RunSpec(Section, frozen=True, dict=True):
     """
 
     name: Annotated[str, Meta(pattern=rf"^{NAME_PATTERN}\Z")]
-    """The name of the run, shown in status output and swarm listings."""
+    """The name of the run."""
     recipe: Annotated[int, Meta(ge=1)] = RECIPE
     """The number of the rules by which members read their data and merge. A new run always gets the latest."""
     seed: Annotated[int, Meta(ge=0, le=2**53)] = 0
@@ -140,9 +140,7 @@ class RunSpec(Section, frozen=True, dict=True):
     outer: OuterSpec = PlainOuterSpec()
     """The outer optimizer, which turns the members' average into new global weights."""
     start: Annotated[str, Meta(pattern=r"^[0-9a-f]{64}\Z")] | UnsetType = UNSET
-    """Hash of the weights that all members start from, to continue from where another run ended. `--base` fills it
-    in; do not set it by hand.
-    """
+    """Hash of the weights that all members start from. `--base` and `train continue` fill it in."""
     privacy: PrivacySpec | UnsetType = UNSET
     """Add this section to train with differential privacy, as `--epsilon` does."""
     one_byte: OneByteSpec | UnsetType = UNSET
@@ -152,7 +150,7 @@ class RunSpec(Section, frozen=True, dict=True):
     earlier: EarlierSpec | UnsetType = UNSET
     """Only a run that continues another, or starts from an export, has this section."""
     card: CardSpec | UnsetType = UNSET
-    """What the model card says about the data."""
+    """`--language`, `--data-source` and `--data-license` write this section."""
 
     is_closed: ClassVar[bool] = False
     """True for a stored run of an earlier recipe, which can only be read (``node.migrate``)."""

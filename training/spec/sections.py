@@ -43,10 +43,7 @@ Question = Annotated[str, Meta(min_length=1, max_length=QUESTION_CHARS_MAX)]
 
 
 class SentencePairsSpec(Section, frozen=True, kw_only=True):
-    """Pairs of a right and a wrong sentence, on which the result reports the accuracy before and after the run. They
-    are never trained. Members download them from each other, so anyone who can join the run can read them.
-    `--pairs` writes this section. Do not change it.
-    """
+    """`--pairs` writes this section. The pairs are never trained, and anyone who can join the run can read them."""
 
     hash: Annotated[str, Meta(pattern=r"^[0-9a-f]{64}\Z")]
     """Hash of the pairs."""
@@ -78,7 +75,7 @@ class _TextSpec(Section, frozen=True, kw_only=True, tag_field="source"):
     that run, on its held-out text.
     """
     pairs: SentencePairsSpec | UnsetType = UNSET
-    """Sentence pairs for the result. They need a Hugging Face model."""
+    """Right and wrong sentences, on which the result reports the accuracy of a Hugging Face model."""
 
 
 class StdlibDataSpec(_TextSpec, frozen=True, kw_only=True, tag="stdlib"):
@@ -87,7 +84,7 @@ class StdlibDataSpec(_TextSpec, frozen=True, kw_only=True, tag="stdlib"):
 
 class _OwnDataSpec(_TextSpec, frozen=True, kw_only=True):
     reader: Literal[2] = 2
-    """It has only this value, which is part of every run id."""
+    """It has only this value, which is part of the run id."""
     held_out_share: Annotated[float, Meta(ge=0, le=HELD_OUT_SHARE_MAX)] | UnsetType = UNSET
     """The share of a member's data that is held out unless it has validation files; 0.1 if omitted.
     `held_out_bytes` limits it. With 0, everything is trained on.
@@ -133,11 +130,11 @@ class AdamWSpec(Section, frozen=True, kw_only=True, tag_field="kind", tag="adamw
     """AdamW with linear warm-up, a decaying rate and gradient clipping."""
 
     learning_rate: LearningRate = 2e-3
-    """Peak learning rate, reached at the end of the warm-up. Lower it if the loss spikes or diverges."""
+    """Peak learning rate. Lower it if the loss spikes or diverges."""
     warmup_steps: Steps = 20
-    """Steps over which the learning rate rises linearly to its peak. Raise it if the first steps are unstable."""
+    """Steps over which the learning rate rises linearly to its peak."""
     weight_decay: Decay = 0.1
-    """Decoupled weight decay. Applies to weight matrices and embeddings, not to biases or norms."""
+    """Decoupled weight decay of the matrices and embeddings."""
     beta1: Momentum = 0.9
     """Decay rate of the moving average of the gradient."""
     beta2: Momentum = 0.95
@@ -151,9 +148,7 @@ class AdamWSpec(Section, frozen=True, kw_only=True, tag_field="kind", tag="adamw
     warm-up. If it is not set, the rate follows a cosine.
     """
     scale_with_weights: bool | UnsetType = UNSET
-    """For a Hugging Face model: multiply the learning rate by a factor from 1 to 12 (docs/ALGORITHMS.md). The node
-    logs the resulting rate.
-    """
+    """For a Hugging Face model: multiply the learning rate by a factor from 1 to 12, and log the result."""
 
 
 class SgdSpec(Section, frozen=True, kw_only=True, tag_field="kind", tag="sgd"):
@@ -174,24 +169,22 @@ class SgdSpec(Section, frozen=True, kw_only=True, tag_field="kind", tag="sgd"):
 
 
 class MuonSpec(Section, frozen=True, kw_only=True, tag_field="kind", tag="muon"):
-    """Muon (Jordan et al. 2024) for weight matrices, and AdamW for embeddings, biases and norms."""
+    """Muon for weight matrices, and AdamW for embeddings, biases and norms."""
 
     learning_rate: LearningRate = 0.02
     """Peak learning rate of the weight matrices."""
     adamw_learning_rate: LearningRate = 3e-3
-    """Peak learning rate of the parameters that AdamW trains: embeddings, biases, norms and the
-    output head of a Hugging Face model.
-    """
+    """Peak learning rate of the embeddings, biases, norms and output head."""
     warmup_steps: Steps = 20
     """Steps over which both learning rates rise linearly to their peaks."""
     momentum: Momentum = 0.95
-    """Muon's momentum coefficient. Frequent merges call for less than the usual 0.95."""
+    """Muon's momentum coefficient."""
     weight_decay: Decay = 0.1
-    """Decoupled weight decay. Applies to weight matrices and embeddings, not to biases or norms."""
+    """Decoupled weight decay of the matrices and embeddings."""
     beta1: Momentum = 0.9
-    """AdamW's `beta1`. Does not affect the weight matrices."""
+    """AdamW's `beta1`."""
     beta2: Momentum = 0.95
-    """AdamW's `beta2`. Does not affect the weight matrices."""
+    """AdamW's `beta2`."""
     clip_norm: ClipNorm = 1.0
     """Gradients whose global L2 norm exceeds this value are scaled down to it."""
     min_rate_fraction: Fraction = 0.1
@@ -203,12 +196,12 @@ class MuonSpec(Section, frozen=True, kw_only=True, tag_field="kind", tag="muon")
 
 
 class WhitenedSpec(Section, frozen=True, kw_only=True, tag_field="kind", tag="whitened"):
-    """Whitened gradients for LoRA adapters, and AdamW for `model.lora.train_tokens`, with linear warm-up and linear
-    decay. At rank 16, its state is 2.5 times AdamW's.
+    """Whitened gradients for LoRA adapters, and AdamW for any trained embeddings. At rank 16, its state is 2.5 times
+    AdamW's.
     """
 
     learning_rate: LearningRate = 2e-4
-    """Peak learning rate of the B matrices and of trained tokens."""
+    """Peak learning rate of the B matrices and of `model.lora.train_tokens`."""
     a_rate_ratio: Annotated[float, Meta(gt=0, le=1000)] = 20.0
     """The peak learning rate of the A matrices, as a multiple of `learning_rate`."""
     warmup_steps: Steps = 10
@@ -218,17 +211,15 @@ class WhitenedSpec(Section, frozen=True, kw_only=True, tag_field="kind", tag="wh
     weight_decay: Decay = 0.0
     """Decoupled weight decay. Each matrix decays in proportion to its own learning rate."""
     beta1: Momentum = 0.6
-    """AdamW's `beta1`. Affects only trained tokens."""
+    """AdamW's `beta1`."""
     beta2: Momentum = 0.999
-    """AdamW's `beta2`. Affects only trained tokens."""
+    """AdamW's `beta2`."""
     clip_norm: ClipNorm = 1.0
-    """As for AdamW. Affects only trained tokens, because the adapters' gradients are normalized."""
+    """As for AdamW. It does not affect the adapters."""
     min_rate_fraction: Fraction = 0.03
     """Final learning rate of the linear decay, as a fraction of the peak."""
     scale_with_weights: bool = True
-    """Adapt the learning rates to the base model's weights, width and depth, to the batch size and to the length of
-    the run. The node logs the resulting rate of the B matrices.
-    """
+    """Adapt the learning rates to the base model, the batch size and the length of the run, and log the result."""
 
 
 OptimizerSpec: TypeAlias = AdamWSpec | SgdSpec | MuonSpec | WhitenedSpec
@@ -271,9 +262,7 @@ class TrainSpec(Section, frozen=True):
     loss has risen and has not improved for this many steps.
     """
     sampling: Literal["disjoint"] | UnsetType = UNSET
-    """With `disjoint`, members that hold the same data read different parts of it, and a member with far less data
-    than the others skips steps so as not to memorize it. The MLP's members sample independently instead.
-    """
+    """With `disjoint`, members divide the data that they have in common. Otherwise they sample independently."""
     slowdown_max: Annotated[int, Meta(ge=1, le=SLOWDOWN_MAX)] | UnsetType = UNSET
     """An adaptive run waits for a member with data of its own, unless the rest of the run would take
     more than this many times as long. If omitted, it is 10, or 4 with `merge.newcomers`. With 1, it
@@ -307,7 +296,7 @@ class ExchangeSpec(Section, frozen=True):
     """
     partners: PartnerChoice = "random"
     """How a member chooses whom to pull from. `random` picks uniformly. `fast` draws two members and picks
-    the one whose earlier transfers were faster, which helps if some members have slow links.
+    the one whose earlier transfers were faster.
     """
     rule: MixingRuleName = "variance_corrected"
     """How pulled weights are mixed. `mean` averages them. `variance_corrected` also rescales each tensor to undo
@@ -343,8 +332,7 @@ class ScheduleSpec(Section, frozen=True):
 
     * `adaptive`: merge as often as the members' connections and data budgets allow, but at most every H steps,
       with no exchanges.
-    * `every`: merge every H steps, with no exchanges. This is federated averaging, or DiLoCo with `outer.kind
-      = "nesterov"`.
+    * `every`: merge every H steps, with no exchanges.
     * `constant`: exchange every H steps, and merge once at the end.
     * `early-dense`: merge every H steps in the first half of the run and every 5 H steps after that, with no
       exchanges.
@@ -358,8 +346,8 @@ class ScheduleSpec(Section, frozen=True):
     """The phases of a custom schedule, in order. Required with `preset = "custom"` and not allowed otherwise."""
     traffic_bytes_max: Annotated[int, Meta(ge=TRAFFIC_BYTES_MIN, le=TRAFFIC_BYTES_MAX)] | UnsetType = UNSET
     """The run's traffic budget: the bytes that a member may send and receive together in any 30 days, including its
-    first download. Merges become less frequent to stay within it. `train new` sets 400 GB, or the value of
-    `--traffic`. It needs `preset = "adaptive"`.
+    first download. Merges become less frequent to stay within it. `--traffic` sets it.
+    It needs `preset = "adaptive"`.
     """
 
     def __post_init__(self) -> None:
@@ -376,9 +364,7 @@ class MergeSpec(Section, frozen=True):
     """Merges, in which all members average their weights and a quorum commits the result."""
 
     replicas: Annotated[int, Meta(ge=1, le=16)] = 1
-    """Number of members that independently sum each partition of the model, so that their results can be compared.
-    Values above 1 guard against a member that sums incorrectly, but multiply the upload traffic.
-    """
+    """Number of members that sum each partition. More than one guards against wrong sums, but adds traffic."""
     wait_s_max: Annotated[float, Meta(ge=1, le=86400)] = 60.0
     """The longest that a merge waits for stragglers after the first member is ready, in seconds."""
     period_s: Annotated[float, Meta(ge=1, le=604_800)] = 300.0
@@ -392,8 +378,7 @@ class MergeSpec(Section, frozen=True):
     """
     robust: bool | UnsetType = UNSET
     """Protect merges from faulty members: leave out or clip outlying pseudo-gradients, sign every sum, and let
-    members vote to reject a merge, to block a member and to roll back. With `replicas` above 1, every sum also
-    needs the signatures of that many members.
+    members vote to reject a merge, to block a member and to roll back.
     """
 
 
@@ -402,14 +387,12 @@ class PlainOuterSpec(Section, frozen=True, kw_only=True, tag_field="kind", tag="
 
 
 class NesterovSpec(Section, frozen=True, kw_only=True, tag_field="kind", tag="nesterov"):
-    """DiLoCo (Douillard et al., arXiv 2311.08105). A merge averages the members' pseudo-gradients and applies the
-    result with Nesterov momentum. With `init = "per-peer"`, the first merge averages full weights.
+    """DiLoCo. A merge averages the members' pseudo-gradients and applies the result with Nesterov momentum.
+    With `init = "per-peer"`, the first merge averages full weights.
     """
 
     rate: Annotated[float, Meta(gt=0, le=2)] = 0.7
-    """Outer learning rate. A rate of 1 with `momentum = 0` is plain averaging. Must be below (2 + 2 x
-    `momentum`) / (1 + 2 x `momentum`), where training diverges.
-    """
+    """Outer learning rate. Must be below (2 + 2 x `momentum`) / (1 + 2 x `momentum`), where training diverges."""
     momentum: Annotated[float, Meta(ge=0, lt=1)] = 0.9
     """Outer Nesterov momentum, or its upper limit with `variance_correction = "momentum"`."""
     warmup: Annotated[float, Meta(ge=0, le=1)] = 0.0
@@ -417,13 +400,9 @@ class NesterovSpec(Section, frozen=True, kw_only=True, tag_field="kind", tag="ne
     their set values.
     """
     wire: UpdateWire = "e3m0"
-    """The codec for pseudo-gradients (docs/ALGORITHMS.md). `nf2z` takes 2 bits per value, and `sign`
-    takes 1. `top64` is experimental and not recommended.
-    """
+    """The codec for pseudo-gradients (docs/ALGORITHMS.md)."""
     streaming: bool = False
-    """Streaming DiLoCo (arXiv 2501.18512): each merge except the first and last covers one fragment, in rotation,
-    so transfers are smaller. Requires `exchange.fragments` of 2 or more.
-    """
+    """Each merge except the first and last covers one fragment. Requires `exchange.fragments` of 2 or more."""
     shards: Annotated[int, Meta(ge=2, le=16)] | UnsetType = UNSET
     """Divide the model into this many shards, and merge one at a time, so that each merge arrives
     sooner. Unlike `streaming`, it works with any model.
@@ -448,7 +427,7 @@ class NesterovSpec(Section, frozen=True, kw_only=True, tag_field="kind", tag="ne
 
 
 class PairsSpec(Section, frozen=True, kw_only=True, tag_field="kind", tag="pairs"):
-    """Experimental: NoLoCo (Kolehmainen et al., arXiv 2506.10911). Each exchange pairs two members, which both step
+    """Experimental: NoLoCo (docs/RESEARCH.md). Each exchange pairs two members, which both step
     towards their average. Merges average weights without an outer optimizer. Not recommended.
     """
 
@@ -472,7 +451,8 @@ OuterSpec: TypeAlias = PlainOuterSpec | NesterovSpec | PairsSpec
 
 class OneByteSpec(Section, frozen=True):
     """One-byte mode, for very slow or intermittent links. With `[model.lora]`, it trains small adapters. Without,
-    it trains the weights themselves with two forward passes per probe, which is far slower.
+    it trains the weights themselves with two forward passes per probe, which is far slower. Only then do `trained`,
+    `halvings`, `clip`, `table` and `pool` apply.
     """
 
     base: Annotated[str, Meta(pattern=r"^([0-9a-f]{64})?\Z")] = ""
@@ -482,21 +462,15 @@ class OneByteSpec(Section, frozen=True):
     trained: Annotated[
         tuple[Annotated[str, Meta(min_length=1, max_length=256)], ...], Meta(max_length=64)
     ] = ("*",)
-    """Glob patterns for the names of the parameters to train, such as `*.bias`. All others stay frozen. Not allowed
-    with adapters.
-    """
+    """Glob patterns for the names of the parameters to train, such as `*.bias`. All others stay frozen."""
     step_size: LearningRate = 1e-4
     """Learning rate. Lower it if the loss rises. With adapters, it is the peak length of a step in calibrated units,
     which suits any model. Without, each probe moves every trained parameter by this value times the measured slope.
     """
     halvings: Annotated[tuple[Annotated[int, Meta(ge=1, le=2**53)], ...], Meta(max_length=32)] = ()
-    """Learning-rate decay: the swarm-wide probe counts at which `step_size` is halved, in ascending order. Not allowed
-    with adapters, whose rate follows a cosine.
-    """
+    """Learning-rate decay: the swarm-wide probe counts at which `step_size` is halved, in ascending order."""
     clip: Annotated[float, Meta(ge=1e-6, le=1e6)] = 10.0
-    """The largest slope that a byte can encode, in loss per unit step along a direction. Slopes below about 1/240
-    of it round to zero. Not allowed with adapters.
-    """
+    """The largest slope that a byte can encode, in loss per unit step along a direction."""
     epsilon: Annotated[float, Meta(ge=1e-6, le=1.0)] = 1e-3
     """Perturbation size: the two forward passes of a probe shift each trained parameter, or with adapters all
     together, by plus and minus this value.
@@ -507,11 +481,11 @@ class OneByteSpec(Section, frozen=True):
     """
     table: Literal["log", "sign"] = "log"
     """How a byte encodes the slope. `log` keeps its sign and its magnitude on a logarithmic scale. `sign`
-    keeps only whether the loss rose or fell. Not allowed with adapters.
+    keeps only whether the loss rose or fell.
     """
     pool: Annotated[int, Meta(ge=0, le=1 << 20)] = 0
-    """Size of a fixed pool of directions that all probes share, or 0 to give each probe its own. A pool
-    bounds the cost of applying any number of probes, which helps large swarms. Not allowed with adapters.
+    """Size of a fixed pool of directions that all probes share, or 0 to give each probe its own. It
+    bounds the cost of applying probes.
     """
     batch_records: Annotated[int, Meta(ge=1, le=4096)] = 64
     """The most probes that are signed and sent in one batch."""
@@ -526,17 +500,13 @@ class OneByteSpec(Section, frozen=True):
     log_allowance: Annotated[int, Meta(ge=4096, le=1 << 30)] = 65_536
     """Probes that each member's log may always hold, before `log_share_percent` applies."""
     log_share_percent: Annotated[int, Meta(ge=1, le=100)] = 100
-    """Probes that a log may hold beyond `log_allowance`, as a percentage of all applied probes. 100 sets no
-    limit. A few times one member's fair share stops a member from flooding the swarm.
-    """
+    """Probes that a log may hold beyond `log_allowance`, as a percentage of all applied probes. 100 is no limit."""
     log_reach: Annotated[int, Meta(ge=4096, le=1 << 30)] = 65_536
     """How far a batch's clock (the number of probes its author had applied) may run ahead of the probes that count
     so far.
     """
     log_opening_cost: Annotated[int, Meta(ge=0, le=1 << 30)] = 16_384
-    """Penalty, in probes, each time a member starts a new log: the swarm must apply this many more probes, beyond
-    `log_reach`, before the new log counts. It stops members from evading `log_allowance` by restarting.
-    """
+    """The probes that the swarm must apply for each new log of a member, so that restarts cannot evade limits."""
 
     def __post_init__(self) -> None:
         if list(self.halvings) != sorted(set(self.halvings)):

@@ -27,7 +27,7 @@ SHARDED_READING_POWER = 0.3
 
 class SharedDataSpec(Section, frozen=True, kw_only=True):
     """Members download the run's data from the Hugging Face Hub or from other members, so anyone who can join the
-    run can read them. `train new --share-data` writes this section.
+    run can read them. `--share-data` writes this section.
     """
 
     description: Annotated[str, Meta(max_length=200)] = ""
@@ -38,7 +38,7 @@ class SharedDataSpec(Section, frozen=True, kw_only=True):
         ]
         | UnsetType
     ) = UNSET
-    """The data set's repository on the Hub. If omitted, the data is the founder's files, which only members serve."""
+    """The data set's repository on the Hub. If omitted, the data is the founder's, and only members serve it."""
     revision: Annotated[str, Meta(pattern=r"^[0-9a-f]{40}\Z")] | UnsetType = UNSET
     """The commit of that repository."""
     config: _Word | UnsetType = UNSET
@@ -50,8 +50,8 @@ class SharedDataSpec(Section, frozen=True, kw_only=True):
     streamed: bool | UnsetType = UNSET
     """Each member downloads only the parts that it reads, from the Hub."""
     epochs: Annotated[float, Meta(gt=0, le=1e9)] | UnsetType = UNSET
-    """The run ends before `train.steps` once its members together have read the data this many times, and the
-    learning rate decays accordingly. If omitted, each additional member adds epochs.
+    """The run ends before `train.steps` once its members together have read the data this many times.
+    If omitted, each additional member adds epochs.
     """
     swarm_epochs_max: Annotated[float, Meta(gt=0, le=1e9)] | UnsetType = UNSET
     """A swarm reads more than `epochs` to reach one machine's loss, but at most this many epochs. If omitted,
@@ -60,13 +60,13 @@ class SharedDataSpec(Section, frozen=True, kw_only=True):
     size_bytes: Annotated[int, Meta(ge=1, le=SHARED_BYTES_MAX)]
     """The size of the shared records, which a member stores, or of the streamed files."""
     listing: Annotated[str, Meta(pattern=r"^[0-9a-f]{64}\Z")]
-    """Hash of the list of the files and their hashes. Do not change it."""
+    """Hash of the list of the files and their hashes."""
     listing_bytes: Annotated[int, Meta(ge=1, le=LISTING_BYTES_MAX)]
-    """Size of that list, in bytes. Do not change it."""
+    """Size of that list, in bytes."""
     columns: Annotated[tuple[Annotated[str, Meta(max_length=200)], ...], Meta(max_length=64)] = ()
     """The column mapping of a data set on the Hub, such as `["question=Frage"]`."""
     fitted_to: Annotated[int, Meta(ge=1, le=1 << 24)] | UnsetType = UNSET
-    """The context for which the records were selected. Those that did not fit are not shared. Do not change it."""
+    """The context for which the records were selected. Those that did not fit are not shared."""
     plain_completions: bool = False
     """Learn a prompt and its completion as one text. It replaces each member's setting of that name."""
     label: Annotated[str, Meta(min_length=1, max_length=LABEL_CHARACTERS_MAX)] | UnsetType = UNSET
