@@ -41,7 +41,8 @@ COMMON_TYPES = {
 """Names for the types that many fields have."""
 EXPLAINED = """
     ShardRef Noted Hello WantSpec SpecBytes WantPeers WantDialBack DialBack WantAdverts WantOverview Overview
-    WantLayout Adverts MergePace Verdict PieceResult WantRecord DhtContact ProviderRecord ProviderClaim Find Found Provide
+    WantLayout Adverts MergePace Verdict PieceResult WantRecord
+    DhtContact ProviderRecord ProviderClaim Find Found Provide
     Notice NoticeClaim DataClaim RollbackVote NamedMerge DigestVote Votes Heartbeat
     RecordSnapshot SnapshotVote Certificate
     Versions Swap Notices WantPresence Presence
