@@ -221,9 +221,9 @@ class _Recorder:
         replace_method(move_to, timed_move)
 
     async def _reach(self, height: int) -> None:
-        with trio.fail_after(TIMEOUT_S):
-            while height not in self._records:
-                self._adopted = trio.Event()
+        while height not in self._records:
+            self._adopted = trio.Event()
+            with trio.fail_after(TIMEOUT_S):
                 await self._adopted.wait()
 
     async def _until(self, condition: Any) -> None:
