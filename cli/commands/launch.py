@@ -39,6 +39,7 @@ from gossamer.node.planning.request import RunRequest
 from gossamer.node.runs.past_runs import past_run
 from gossamer.node.starting.base_model import StoppedEarly
 from gossamer.node.starting.bootstrap import split_bootstrap
+from gossamer.node.starting.planner import Planner
 from gossamer.node.starting.preparing import prepare_start
 from gossamer.node.starting.privacy import accept_invite
 from gossamer.node.starting.resolving import StartRequest, resolve_start
@@ -89,12 +90,13 @@ def run(
         HubMeter.of(home).installed(),
         _reporter(common, config, request) as startup,
         contextlib.suppress(StoppedEarly),
+        contextlib.closing(Planner(then_trains=True)) as planner,
     ):
         if fine_tune is not None:
             startup.note("inspecting the model and the data", peer=peer)
             startup.open_log()
             target = target_of_file(
-                home, quick_start.spec_file_for(common, fine_tune, config), fine_tune.model
+                home, quick_start.spec_file_for(common, fine_tune, config, planner), fine_tune.model
             )
         elif target is None:
             target = Resume(home.last_run())
@@ -102,7 +104,7 @@ def run(
         start = resolve_start(home, target, request)
         startup.begin(start, peer)
         start_notices.tell_resolved(common, start)
-        with prepare_start(start, target, request) as prepared:
+        with prepare_start(start, target, request, planner) as prepared:
             start_notices.tell_prepared(common, prepared)
             start_notices.tell_access(common, prepared, request)
             on_up = partial(welcome, common, prints_invite=fine_tune is not None)

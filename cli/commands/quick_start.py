@@ -19,6 +19,7 @@ from gossamer.node.home.config import NodeConfig
 from gossamer.node.home.folder import Home
 from gossamer.node.planning import saved_specs
 from gossamer.node.planning.request import Mix, RunRequest
+from gossamer.node.starting.planner import Planner
 from gossamer.node.starting.resolving import StartRequest, check_can_found
 
 if TYPE_CHECKING:
@@ -52,7 +53,7 @@ def request_of(
     return request
 
 
-def spec_file_for(common: CommandContext, request: RunRequest, config: NodeConfig) -> Path:
+def spec_file_for(common: CommandContext, request: RunRequest, config: NodeConfig, planner: Planner) -> Path:
     """Return the spec that an earlier start saved for ``request``, or else plan one. Raises GossamerError."""
     home = common.home
     if file := saved_specs.find_spec_file(home, request):
@@ -60,7 +61,7 @@ def spec_file_for(common: CommandContext, request: RunRequest, config: NodeConfi
         return file
     with home.lock():
         similar = saved_specs.similar_run(home, request)
-        file, plan = plan_spec(common, home, request, config)
+        file, plan = plan_spec(common, home, request, config, planner)
     if not config.wait_for and (plan.length.duration_s or math.inf) < SHORT_RUN_S:
         common.hint(
             "friends   this run may end before a friend can join; to wait for one, stop and add --wait-for 2"
@@ -80,19 +81,16 @@ def spec_file_for(common: CommandContext, request: RunRequest, config: NodeConfi
 
 
 def plan_spec(
-    common: CommandContext, home: Home, request: RunRequest, config: NodeConfig
+    common: CommandContext, home: Home, request: RunRequest, config: NodeConfig, planner: Planner
 ) -> tuple[Path, RunPlan]:
     """Plan a run, describe it, and save its spec in ``home``, which the caller has locked. Raises GossamerError."""
     with home.translate_errors(), common.activity("inspecting the model and the data"):
         name = saved_specs.unused_name(home, request)
-        with large_imports():
-            from gossamer.cli.views import plan as view
-            from gossamer.node.planning.process import plan_in_subprocess
-
-        plan = plan_in_subprocess(
-            replace(request, name=name, home_folder=home.data_folder), config, common.doing
-        )
+        plan = planner.plan(replace(request, name=name, home_folder=home.data_folder), config, common.doing)
         file = saved_specs.save_spec(home, request, plan.spec)
+    with large_imports():
+        from gossamer.cli.views import plan as view
+
     if warning := view.unused_gpu_warning(plan):
         common.hint(warning)
     TERMINAL.show(view.summary_rows(plan, request))

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
 from dataclasses import replace
 from pathlib import Path
@@ -37,6 +38,7 @@ from gossamer.node.planning.request import LengthRequest, RunRequest
 from gossamer.node.runs.pair_files import copy_pairs
 from gossamer.node.runs.spec_files import read_in_home
 from gossamer.node.starting.base_model import base_of, inspecting_trainer, needs_base_model, pin_base_model
+from gossamer.node.starting.planner import Planner
 from gossamer.training.spec.run_spec import RunSpec, check_startable, load_run_spec, run_id
 from gossamer.training.spec.schedules import check_fan_out
 
@@ -124,7 +126,8 @@ def _model_spec(
         return load_run_spec(file)
     if is_claimed(options.folder) and not options.fresh:
         raise another_testnet(options.folder)
-    file, plan = plan_spec(common, home, request, config)
+    with contextlib.closing(Planner()) as planner:
+        file, plan = plan_spec(common, home, request, config, planner)
     _tell_coverage(common, replace(plan.length, members=options.nodes))
     return load_run_spec(file)
 

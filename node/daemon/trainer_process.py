@@ -42,11 +42,14 @@ class TrainerProcess:
 
     link: TrainerLink
 
-    def __init__(self, adapt_commands: Callable[[str], str] = str) -> None:
+    def __init__(
+        self, adapt_commands: Callable[[str], str] = str, started: subprocess.Popen[bytes] | None = None
+    ) -> None:
+        """``started`` is a process that already runs ``MODULE``."""
         self._adapt_commands = adapt_commands
         self._ended = threading.Event()
         self._crash: GossamerError | None = None
-        self._process = subprocess.Popen(  # noqa: S603
+        self._process = started or subprocess.Popen(  # noqa: S603
             module_command(MODULE), stdin=subprocess.PIPE, env=module_environment(), **SHIELDED
         )
 

@@ -1,4 +1,7 @@
-"""The entry point of the planner's process."""
+"""The entry point of the planner's process. An argument names the module that it may run afterwards."""
+
+import runpy
+import sys
 
 from gossamer.common.imports import large_imports
 from gossamer.common.system.signals import ignore_stop_signals
@@ -8,4 +11,5 @@ if __name__ == "__main__":
     with large_imports():
         from gossamer.node.planning.process import serve
 
-    serve()
+    if serve(may_stay=len(sys.argv) > 1):
+        runpy.run_module(sys.argv[1], run_name="__main__")

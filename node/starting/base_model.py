@@ -17,6 +17,7 @@ import trio
 from gossamer.common.imports import large_imports
 from gossamer.node.home.config import NodeConfig
 from gossamer.node.home.folder import Home
+from gossamer.node.starting.planner import Planner
 from gossamer.training.spec.models import HuggingFaceSpec
 from gossamer.training.spec.run_spec import RunSpec, canonical_bytes, spec_from_bytes
 from gossamer.training.spec.sections import OneByteSpec
@@ -39,19 +40,21 @@ def needs_base_model(spec: RunSpec, *, explicit: bool) -> bool:
 
 @contextlib.contextmanager
 def inspecting_trainer(
-    spec: RunSpec, adapt_commands: Callable[[str], str] = str
+    spec: RunSpec, adapt_commands: Callable[[str], str] = str, planner: Planner | None = None
 ) -> Iterator[TrainerProcess | None]:
-    """Start the trainer early if ``spec`` has a Hugging Face model to resolve.
+    """Start the trainer early if ``spec`` has a Hugging Face model to resolve, or take over the ``planner``'s process.
 
     This process then neither imports the model's libraries nor occupies GPU memory by asking how much is free.
     """
     if spec.probes_weights or not needs_base_model(spec, explicit=False):
+        if planner:
+            planner.close()
         yield None
         return
     with large_imports():
         from gossamer.node.daemon.trainer_process import TrainerProcess
 
-    trainer = TrainerProcess(adapt_commands)
+    trainer = TrainerProcess(adapt_commands, planner.hand_over() if planner else None)
     try:
         yield trainer
     finally:

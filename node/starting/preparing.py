@@ -16,6 +16,7 @@ from gossamer.node.daemon.node_start import NodeStart
 from gossamer.node.runs.past_runs import PastRun, copy_base_from_past_runs
 from gossamer.node.starting import privacy
 from gossamer.node.starting.base_model import base_of, inspecting_trainer, resolve_base_model
+from gossamer.node.starting.planner import Planner
 from gossamer.node.starting.resolving import StartRequest
 from gossamer.node.starting.target import FromSpec, Target, superseded_run
 from gossamer.training.spec.run_spec import run_id
@@ -36,7 +37,9 @@ class Prepared:
 
 
 @contextlib.contextmanager
-def prepare_start(start: NodeStart, target: Target, request: StartRequest) -> Iterator[Prepared]:
+def prepare_start(
+    start: NodeStart, target: Target, request: StartRequest, planner: Planner
+) -> Iterator[Prepared]:
     """A trainer that resolves the model lives until the block ends. Raises GossamerError or StoppedEarly."""
     home, config, spec = start.home, start.config, start.spec
     if spec is None:
@@ -44,7 +47,7 @@ def prepare_start(start: NodeStart, target: Target, request: StartRequest) -> It
         return
     if isinstance(target, FromSpec) and target.model is not None:
         config = msgspec.structs.replace(config, base_path=base_of(target.model, spec))
-    with inspecting_trainer(spec, home.adapt_commands) as trainer:
+    with inspecting_trainer(spec, home.adapt_commands, planner) as trainer:
         explicit = request.settings.get("base_path") is not None
         pinned = resolve_base_model(spec, config, explicit=explicit, home=home, trainer=trainer)
         prepared = _settle(replace(start, config=config, run=pinned), request)

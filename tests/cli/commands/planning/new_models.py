@@ -7,9 +7,11 @@ from pathlib import Path
 import pytest
 
 from gossamer.cli.exit_codes import ExitCode
-from gossamer.node.planning import length, process
+from gossamer.node.planning import length
+from gossamer.node.planning.new_run import plan_run
 from gossamer.node.planning.step_time import StepTime
 from gossamer.node.starting import preparing
+from gossamer.node.starting.planner import Planner
 from gossamer.training.spec.run_spec import load_run_spec
 from tests.cli.commands.starts import record_starts
 from tests.training.tiny_models import save_model
@@ -34,7 +36,7 @@ def starts(home, monkeypatch):
         return StepTime(tokens / TOKENS_PER_S, "cpu", is_timed=True)
 
     monkeypatch.setattr(length, "step_time", step_time)
-    monkeypatch.setattr(process, "plan_in_subprocess", process.plan_run)
+    monkeypatch.setattr(Planner, "plan", staticmethod(plan_run))
     monkeypatch.setattr(preparing, "inspecting_trainer", lambda *_: contextlib.nullcontext())
     return record_starts(monkeypatch)
 

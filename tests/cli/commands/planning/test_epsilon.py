@@ -10,8 +10,9 @@ from msgspec.structs import replace
 from gossamer.cli.exit_codes import ExitCode
 from gossamer.node.daemon.node_daemon import _check_started_by
 from gossamer.node.home.config import NodeConfig
-from gossamer.node.planning import process
+from gossamer.node.planning.new_run import plan_run
 from gossamer.node.starting import preparing
+from gossamer.node.starting.planner import Planner
 from gossamer.training.spec.defaults import default_run
 from gossamer.training.spec.run_spec import SpecError, load_run_spec
 from tests.cli.commands.starts import record_starts
@@ -28,7 +29,7 @@ def run(home, tmp_path):
 
 @pytest.fixture
 def starts(run, monkeypatch):
-    monkeypatch.setattr(process, "plan_in_subprocess", process.plan_run)
+    monkeypatch.setattr(Planner, "plan", staticmethod(plan_run))
     monkeypatch.setattr(preparing, "inspecting_trainer", lambda *_: contextlib.nullcontext())
     monkeypatch.setattr(preparing, "resolve_base_model", lambda spec, *_, **__: replace(spec, seed=1))
     return record_starts(monkeypatch)

@@ -11,8 +11,10 @@ from gossamer.cli.exit_codes import ExitCode
 from gossamer.node.base import execution_plan
 from gossamer.node.home.disk import LocalDisk
 from gossamer.node.home.folder import SPEC_FILE
-from gossamer.node.planning import continued_run, length, process
+from gossamer.node.planning import continued_run, length
+from gossamer.node.planning.new_run import plan_run
 from gossamer.node.planning.step_time import LocalModel
+from gossamer.node.starting.planner import Planner
 from gossamer.node.state.checkpoints import Checkpoints
 from gossamer.training.data.loading.user_data import UserData
 from gossamer.training.models.pretrained import Pretrained
@@ -70,7 +72,7 @@ def plan(gossamer, home, model, monkeypatch):
     monkeypatch.setattr(
         continued_run, "find_local_model", lambda *_: LocalModel(Pretrained.read(model), model)
     )
-    monkeypatch.setattr(process, "plan_in_subprocess", process.plan_run)
+    monkeypatch.setattr(Planner, "plan", staticmethod(plan_run))
     monkeypatch.setattr(length.Length, "with_usual_epochs_max", stop)
 
     def run(command, *options):

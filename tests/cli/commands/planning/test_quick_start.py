@@ -14,9 +14,10 @@ from gossamer.cli.exit_codes import ExitCode
 from gossamer.common.errors import GossamerError
 from gossamer.node.downloads import hub
 from gossamer.node.home.disk import LocalDisk
-from gossamer.node.planning import continued_run, process, step_time
-from gossamer.node.planning.process import plan_in_subprocess
+from gossamer.node.planning import continued_run, step_time
+from gossamer.node.planning.new_run import plan_run
 from gossamer.node.starting import base_model, preparing
+from gossamer.node.starting.planner import Planner
 from gossamer.node.state.checkpoints import Checkpoints
 from gossamer.training.spec.defaults import is_for_strangers
 from gossamer.training.spec.run_spec import RECIPE, parse_run_spec
@@ -25,6 +26,7 @@ from tests.cli.commands.starts import INVITE, record_starts
 from tests.training.tiny_models import save_model
 
 START = ("run", "--model", "My Model", "--data", "notes.txt")
+PLAN_IN_SUBPROCESS = Planner.plan
 
 
 @pytest.fixture
@@ -32,7 +34,7 @@ def starts(home, tmp_path, monkeypatch):
     """The planner runs in this process, and a spec's id changes as if its model had been hashed."""
     save_model(tmp_path / "My Model", "llama")
     Path("notes.txt").write_text("".join(f"file {number} line {number}\n" for number in range(3000)))
-    monkeypatch.setattr(process, "plan_in_subprocess", process.plan_run)
+    monkeypatch.setattr(Planner, "plan", staticmethod(plan_run))
     monkeypatch.setattr(preparing, "inspecting_trainer", lambda *_: contextlib.nullcontext())
     monkeypatch.setattr(preparing, "resolve_base_model", lambda spec, *_, **__: replace(spec, seed=1))
     return record_starts(monkeypatch)
@@ -43,7 +45,7 @@ def starts(home, tmp_path, monkeypatch):
 def test_one_command_writes_what_train_new_does_and_prints_the_invite(
     gossamer, home, starts, tmp_path, monkeypatch
 ):
-    monkeypatch.setattr(process, "plan_in_subprocess", plan_in_subprocess)
+    monkeypatch.setattr(Planner, "plan", PLAN_IN_SUBPROCESS)
     options = ("--steps", "30", "--held-out", "5%", "--context", "16", "--patience", "9")
     started = gossamer(*START, *options)
     assert (started.code, started.out) == (ExitCode.OK, INVITE + "\n"), started.err
@@ -171,7 +173,7 @@ def test_adapters_on_the_hub_are_downloaded_as_the_base(monkeypatch, tmp_path):
 
 
 def test_an_error_of_train_new_is_passed_on_and_leaves_no_spec(gossamer, home, starts, monkeypatch):
-    monkeypatch.setattr(process, "plan_in_subprocess", plan_in_subprocess)
+    monkeypatch.setattr(Planner, "plan", PLAN_IN_SUBPROCESS)
     wrong = ("--model", "My Model", "--data", "absent.txt")
     failed = gossamer("run", *wrong)
     assert failed.code == gossamer("train", "new", "x.toml", *wrong).code != ExitCode.OK
