@@ -194,26 +194,10 @@ def restore_logging() -> Iterator[None]:
 
 @pytest.fixture(scope="session", autouse=True)
 def reused_template_processes() -> Iterator[None]:
-    """Pass the process of a closed chat-template renderer on to the next one, because starting it takes a second."""
-    from gossamer.training.models.templates import chat_templates
-
-    idle = []
-    start, close = chat_templates._start_process, chat_templates.Renderer.close
-
-    def release(renderer: chat_templates.Renderer) -> None:
-        process = renderer._process
-        if process is not None and process.poll() is None and len(idle) < 2:
-            idle.append(process)
-            renderer._process = None
-        close(renderer)
-
+    """Keep the spare process of chat-template renderers, so that it never ends while a test counts its children."""
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(chat_templates, "_start_process", lambda: idle.pop() if idle else start())
-        patch.setattr(chat_templates.Renderer, "close", release)
+        patch.setattr("gossamer.training.models.templates.spare_process.KEPT_S", 86400.0)
         yield
-    for process in idle:
-        process.kill()
-        process.communicate()
 
 
 @pytest.fixture(scope="session", autouse=True)

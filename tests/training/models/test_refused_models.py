@@ -23,7 +23,7 @@ from gossamer.training.models.definition.pretrained_config import PretrainedErro
 from gossamer.training.models.loading import pretrained_weights
 from gossamer.training.models.pretrained import Pretrained
 from gossamer.training.models.templates import chat_templates, template_process
-from gossamer.training.models.templates.chat_templates import ChatTemplate, Renderer, _start_process
+from gossamer.training.models.templates.chat_templates import ChatTemplate, Renderer
 from gossamer.training.publish.model_folder import ModelFolderError, write_model
 from gossamer.training.serialization import read_safetensors
 from tests.training.one_byte.digit_learners import digits_spec, learner
@@ -113,7 +113,7 @@ def test_oversized_template_and_failed_renderer_are_reported(monkeypatch: pytest
     with pytest.raises(PretrainedError, match="the limit is") as refused:
         ChatTemplate.of({"chat_template.jinja": long}, end=None)
     assert "write a shorter one to chat_template.jinja" in refused.value.fix
-    monkeypatch.setattr(chat_templates, "_start_process", _start_process)  # Reuse no other test's process.
+    chat_templates.SPARE.clear()  # Reuse no other test's process.
     monkeypatch.setattr(template_process, "READY", b"something else\n")
     renderer = Renderer(ChatTemplate.of({}, end=None), ends=[])
     with pytest.raises(DataError, match="did not start") as started:

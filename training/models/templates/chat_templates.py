@@ -6,6 +6,7 @@ Rendering runs in a subprocess (``training.models.templates.template_process``) 
 
 from __future__ import annotations
 
+import atexit
 import contextlib
 import json
 import subprocess
@@ -23,7 +24,7 @@ from gossamer.common.system.processes import DETACHED
 from gossamer.training.data.documents import Conversation, DataError, RefusedDocument
 from gossamer.training.data.read_report import SkipReason, printable_name
 from gossamer.training.models.definition.pretrained_config import unusable
-from gossamer.training.models.templates import template_process
+from gossamer.training.models.templates import spare_process, template_process
 from gossamer.training.models.templates.conversation_text import Refusal, Rendered
 from gossamer.training.models.templates.template_process import Form, RenderRequest, TemplateSetup
 
@@ -52,6 +53,9 @@ TIMEOUT_S = 60.0
 REPLY_BYTES_MAX = 1 << 30
 
 _Reply = list[Rendered | Refusal]
+
+SPARE = spare_process.SpareProcess()
+atexit.register(SPARE.clear)
 
 
 class UnlearnableDocument(RefusedDocument):
@@ -132,12 +136,8 @@ class Renderer:
         )
 
     def close(self) -> None:
-        self._kill()
-
-    def _kill(self) -> None:
         if self._process is not None:
-            self._process.kill()
-            self._process.communicate()
+            SPARE.keep(self._process)
             self._process = None
 
     def _render_batch(
@@ -147,7 +147,6 @@ class Renderer:
         request = RenderRequest(self._setup, conversations, form)
         reply = self._ask(msgspec.json.encode(request) + b"\n", limit_s)
         if not reply.endswith(b"\n"):
-            self._kill()
             raise DataError(
                 "the model's chat template did not finish",
                 why=f"it took more than {limit_s:.0f} s or {template_process.MEMORY_BYTES >> 30} GiB for "
@@ -163,21 +162,25 @@ class Renderer:
 
     def _ask(self, request: bytes, limit_s: float) -> bytes:
         """Send a request and return the reply line. The line is incomplete if the subprocess timed out or died."""
-        process = self._process = self._process or _start_process()
+        # A busy process is not in ``_process``, so that it is never passed on with a reply outstanding.
+        process, self._process = self._process or SPARE.take() or _start_process(), None
         assert process.stdin is not None
         assert process.stdout is not None
         timer = threading.Timer(limit_s, process.kill)
         timer.start()
+        reply = b""
         try:
             with contextlib.suppress(OSError):  # It has died.
                 process.stdin.write(request)
                 process.stdin.flush()
-            return process.stdout.readline(REPLY_BYTES_MAX)
-        except BaseException:
-            self._kill()  # Otherwise the next request would get this one's reply.
-            raise
+            reply = process.stdout.readline(REPLY_BYTES_MAX)
         finally:
             timer.cancel()
+            if reply.endswith(b"\n"):
+                self._process = process
+            else:
+                spare_process.end(process)
+        return reply
 
 
 def _refused(refusal: Refusal, conversation: Conversation) -> RefusedDocument:
