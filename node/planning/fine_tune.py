@@ -33,7 +33,7 @@ from gossamer.node.planning.request import RunRequest
 from gossamer.node.planning.step_size import TOKENS_MIN, Sizing, assumed_tokens, measured_tokens
 from gossamer.node.planning.teaching.other_models import EXCERPTS, OtherModel, better_models
 from gossamer.node.planning.teaching.token_counts import COUNTED_EXCERPTS, TokenCounts
-from gossamer.training.data.documents import DataError, RefusedDocument
+from gossamer.training.data.documents import DataError, RefusedDocument, Text
 from gossamer.training.inner.memory.memory_plan import FitError
 from gossamer.training.inner.rate_rules import tuning_rate
 from gossamer.training.inner.trainer import unused_gpu
@@ -251,6 +251,8 @@ def _spec(
 def _check_readable(data: DataSummary, pretrained: Pretrained) -> None:
     """Raise RefusedDocument if the chat template rejects the whole sample. Training skips occasional rejects."""
     with contextlib.closing(ModelEncoder(pretrained)) as encoder:
+        if any(isinstance(document, Text) for document in data.sample):
+            return  # A text is never refused, and it may be a whole corpus.
         results = encoder.try_encode(data.sample)
     refusals = [result for result in results if isinstance(result, RefusedDocument)]
     if refusals and len(refusals) == len(results):

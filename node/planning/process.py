@@ -6,6 +6,7 @@ The process reads the request and the settings from a line of standard input. It
 from __future__ import annotations
 
 import contextlib
+import gc
 import os
 import subprocess
 import sys
@@ -19,13 +20,14 @@ import structlog
 
 from gossamer.common.errors import GossamerError
 from gossamer.common.system.processes import describe_exit_code, die_with_parent
+from gossamer.node.heap import trim_heap
 from gossamer.node.home.config import NodeConfig
 from gossamer.node.planning.length import Doing
 from gossamer.node.planning.new_run import plan_run
 from gossamer.node.planning.plan import RunPlan
 from gossamer.node.planning.request import RunRequest
 from gossamer.node.trainer import protocol
-from gossamer.node.trainer.process import explained, forward_logs, freeze_heap
+from gossamer.node.trainer.process import explained, forward_logs
 from gossamer.training.devices.allocator import release_unused_models
 from gossamer.training.devices.selection import resolve_device
 
@@ -98,7 +100,8 @@ def serve(*, may_stay: bool) -> bool:
         device = resolve_device(config.device)
         if stays := may_stay and device.type == "cpu":
             release_unused_models(device)
-            freeze_heap()
+            gc.freeze()
+            trim_heap()
         _send(_Planned(plan, stays))
     except Exception as error:
         _send(protocol.Crash(protocol.Failure.of(explained(error))))
