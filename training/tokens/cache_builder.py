@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 from array import array
-from collections.abc import Iterator
+from collections import deque
+from collections.abc import Iterable, Iterator
+from concurrent.futures import Future, ThreadPoolExecutor
 from itertools import groupby
 from pathlib import Path
 from typing import NamedTuple
@@ -41,6 +43,7 @@ from gossamer.training.tokens.long_records import (
 DOCUMENTS_AT_ONCE = 1024
 BYTES_AT_ONCE = 2 << 20
 """Text tokenized at a time. Tokenizers need several times the size of their input in memory."""
+BATCHES_AT_ONCE = 3
 
 
 class Part(NamedTuple):
@@ -50,6 +53,9 @@ class Part(NamedTuple):
     held_out: bool
     source: int = 0
     """The index of the document that a held-out part came from."""
+
+
+_Results = list[tuple[Part, TokenizedDocument | RefusedDocument]]
 
 
 def write_tokens(
@@ -129,9 +135,24 @@ class TolerantEncoder:
 
     def encode(self, parts: list[Part]) -> Iterator[tuple[Part, TokenizedDocument]]:
         """Yield the token sequences of each part. A conversation may have several."""
-        for part, result in zip(
-            parts, self._encoder.try_encode([part.document for part in parts]), strict=True
-        ):
+        return self._fitted(self._tokenized(parts))
+
+    def encode_batches(self, batches: Iterable[list[Part]]) -> Iterator[tuple[Part, TokenizedDocument]]:
+        """Like ``encode`` on each batch. One is rendered while another is tokenized and the next is read."""
+        with ThreadPoolExecutor(BATCHES_AT_ONCE, "tokenizer") as workers:
+            pending: deque[Future[_Results]] = deque()
+            for parts in batches:
+                pending.append(workers.submit(self._tokenized, parts))
+                if len(pending) == BATCHES_AT_ONCE:
+                    yield from self._fitted(pending.popleft().result())
+            for future in pending:
+                yield from self._fitted(future.result())
+
+    def _tokenized(self, parts: list[Part]) -> _Results:
+        return list(zip(parts, self._encoder.try_encode([part.document for part in parts]), strict=True))
+
+    def _fitted(self, results: _Results) -> Iterator[tuple[Part, TokenizedDocument]]:
+        for part, result in results:
             if isinstance(result, RefusedDocument):
                 self._skip(result)
                 continue

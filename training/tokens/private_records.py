@@ -6,7 +6,7 @@ thresholds that depend on all others. Here a record's fate depends only on itsel
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from functools import partial
 from itertools import chain, groupby
@@ -96,8 +96,7 @@ def read_private_records(
     # The founder chooses the chat template, and would see a member fail if it refused a certain record.
     tokenizer = _Tokenizer(TolerantEncoder(encoder, report, RECORDS_MAX, context))
     held_out: list[Part] = []
-    while batch := next_batch(parts, held_out):
-        tokenizer.add(batch, context)
+    tokenizer.add(iter(partial(next_batch, parts, held_out), []), context)
     if not (keys := np.sort(np.array(tokenizer.keys, np.uint64))).size:
         raise tokenizer.encoder.refusal or DataError(
             "there are no records to train on",
@@ -113,7 +112,7 @@ def read_private_records(
     )
     left_out = tokenizer.encoder.long_records.left_out
     evaluated, text = truncate_held_out(sorted(held_out, key=lambda each: each.key), spec.data.held_out_bytes)
-    tokenizer.add(evaluated, context)
+    tokenizer.add([evaluated], context)
     text = text if len(tokenizer.keys) > len(keys) else b""
     stats = TokenStats(
         vocabulary=encoder.vocabulary,
@@ -159,7 +158,7 @@ def estimated_length_warning(
     shortened = left_out = longest = 0
     for weight, group in groupby(sorted(sample, key=itemgetter(1)), itemgetter(1)):
         tokenizer = _Tokenizer(TolerantEncoder(encoder, ReadReport(), RECORDS_MAX, context))
-        tokenizer.add([Part(key, each, b"", False) for key, (each, _) in enumerate(group)], context)
+        tokenizer.add([[Part(key, each, b"", False) for key, (each, _) in enumerate(group)]], context)
         shortened += weight * tokenizer.shortened
         left_out += weight * tokenizer.encoder.long_records.left_out
         longest = max(longest, tokenizer.longest)
@@ -299,8 +298,8 @@ class _Tokenizer:
     def longest(self) -> int:
         return max(self._longest, self.encoder.long_records.longest)
 
-    def add(self, parts: list[Part], context: int) -> None:
-        for key, group in groupby(self.encoder.encode(parts), key=lambda pair: pair[0].key):
+    def add(self, batches: Iterable[list[Part]], context: int) -> None:
+        for key, group in groupby(self.encoder.encode_batches(batches), key=lambda pair: pair[0].key):
             sequences = [sequence for _, sequence in group]
             if kept := only_sequence(sequences, context):
                 self.keys.append(key)
@@ -309,8 +308,8 @@ class _Tokenizer:
                 self.shortened += len(sequences) > 1 or longest > context
                 self._longest = max(self._longest, longest)
                 self._tokens += len(kept.tokens)
-        if self._tokens > TOKENS_MAX:
-            raise _too_large(pluralize(TOKENS_MAX, "token"))
+            if self._tokens > TOKENS_MAX:
+                raise _too_large(pluralize(TOKENS_MAX, "token"))
 
     def arrays(self, stats: TokenStats) -> TokenArrays:
         lengths = np.array([len(each.tokens) for each in self._sequences], np.int64)

@@ -1,6 +1,8 @@
 """Each record is one sequence, and its fate does not depend on the others."""
 
 import contextlib
+import itertools
+import threading
 
 import numpy as np
 import pytest
@@ -10,7 +12,7 @@ from gossamer.training.data.loading.location import DataLocation
 from gossamer.training.data.record_keys import key_of
 from gossamer.training.models.pretrained import Pretrained
 from gossamer.training.spec.run_spec import SpecError, parse_run_spec
-from gossamer.training.tokens import private_records
+from gossamer.training.tokens import cache_builder, private_records
 from gossamer.training.tokens.private_records import (
     estimated_length_warning,
     read_private_records,
@@ -143,3 +145,26 @@ def test_a_spec_that_cannot_keep_the_guarantee_is_refused(old, new, named):
     with pytest.raises(SpecError) as refused:
         parse_run_spec(SPEC.replace(old, new))
     assert named in f"{refused.value.what} {refused.value.why} {refused.value.fix}"
+
+
+def test_batches_are_tokenized_together_and_keep_their_order(read, monkeypatch):
+    records = [
+        {"messages": [{"role": "user", "content": text}, {"role": "assistant", "content": f"{number}"}]}
+        for number, text in enumerate(["file", "line"] * 20)
+    ]
+    whole = read(records)
+    try_encode, calls, second_has_ended = ModelEncoder.try_encode, itertools.count(), threading.Event()
+
+    def out_of_order(encoder, documents):
+        number = next(calls)
+        assert number or second_has_ended.wait(60)
+        results = try_encode(encoder, documents)
+        second_has_ended.set()
+        return results
+
+    monkeypatch.setattr(ModelEncoder, "try_encode", out_of_order)
+    monkeypatch.setattr(cache_builder, "DOCUMENTS_AT_ONCE", 4)
+    batched, numbers = read(records), np.arange(len(whole.rows))
+    assert len(batched.rows) == len(whole.rows) > 20
+    assert np.array_equal(batched.rows.select(numbers).tokens, whole.rows.select(numbers).tokens)
+    assert np.array_equal(batched.keys, whole.keys)

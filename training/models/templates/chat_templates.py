@@ -100,7 +100,7 @@ class ChatTemplate:
 
 
 class Renderer:
-    """Renders conversations with one template. Call ``close`` when done."""
+    """Renders conversations with one template. Threads take turns. Call ``close`` when done."""
 
     def __init__(self, template: ChatTemplate, *, ends: Sequence[str], added: Sequence[str] = ()) -> None:
         """``ends`` are the model's special tokens, any of which may end a turn. ``added`` are all its added tokens."""
@@ -112,6 +112,7 @@ class Renderer:
             added=tuple(added),
         )
         self._process: subprocess.Popen[bytes] | None = None
+        self._asking = threading.Lock()
 
     def render(self, conversations: Sequence[Conversation]) -> list[Rendered | RefusedDocument]:
         """Render each conversation, or say why it cannot be trained on. Raises DataError if the template hangs."""
@@ -145,7 +146,8 @@ class Renderer:
     ) -> list[Rendered | RefusedDocument]:
         limit_s = TIMEOUT_S * max(1.0, sum(map(_messages_for, conversations)) / MESSAGES_AT_ONCE)
         request = RenderRequest(self._setup, conversations, form)
-        reply = self._ask(msgspec.json.encode(request) + b"\n", limit_s)
+        with self._asking:
+            reply = self._ask(msgspec.json.encode(request) + b"\n", limit_s)
         if not reply.endswith(b"\n"):
             raise DataError(
                 "the model's chat template did not finish",
@@ -237,6 +239,7 @@ def _start_process() -> subprocess.Popen[bytes]:
     process = subprocess.Popen(  # noqa: S603 - runs our own module
         module_command(template_process.__name__),
         env=module_environment() | {"OPENBLAS_NUM_THREADS": "1"},
+        bufsize=1 << 20,  # Each read may have to wait for another thread to release the interpreter.
         stdin=subprocess.PIPE,
         stdout=subprocess.PIPE,
         stderr=subprocess.DEVNULL,
