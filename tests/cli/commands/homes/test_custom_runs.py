@@ -138,7 +138,7 @@ def test_export_is_a_state_dict_with_tied_names_and_integer_counters(gossamer, h
 
 
 def test_export_warns_only_if_many_of_the_members_own_steps_are_unmerged():
-    behind = partial(far_behind, SPEC, step=50_000, tokens=1000, point=25_000)
+    behind = partial(far_behind, SPEC, (), step=50_000, tokens=1000, point=25_000)
     assert behind(tokens_merged=950) is None
     assert behind(tokens_merged=600) == {"steps": 400, "of": 1000}
 
