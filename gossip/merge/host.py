@@ -276,6 +276,9 @@ class Witnesses(Protocol):
     def stale(self) -> frozenset[PeerId]:
         """Return the members that say that they may lack the latest merges."""
 
+    def is_stale(self) -> bool:
+        """Return whether this node was away, and has not yet found out whether the run went on without it."""
+
     def may_decide(self) -> bool:
         """Return False while this node must neither propose nor commit, as when they may have later merges."""
 
@@ -292,6 +295,9 @@ class NoWitnesses:
 
     def stale(self) -> frozenset[PeerId]:
         return frozenset()
+
+    def is_stale(self) -> bool:
+        return False
 
     def may_decide(self) -> bool:
         return True

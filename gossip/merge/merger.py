@@ -160,7 +160,7 @@ class Merger:
             non_voters=self.non_voters,
             switch=self._switch,
             followers=followers,
-            standby=witnesses.not_training,
+            witnesses=witnesses,
             compliance=self.compliance,
         )
         self._push: MergePush | None = None

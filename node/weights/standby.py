@@ -148,9 +148,12 @@ class StandbyMembers:
         stale = frozenset(each.peer for each in members if each.heartbeat.state == STALE)
         return stale.difference(self._contact.stewardship.known.stewards)
 
+    def is_stale(self) -> bool:
+        return self._volunteering.is_stale
+
     def may_decide(self) -> bool:
         has_contributors = self._node.options.trains or not all(map(is_keeper, self._fresh_heartbeats()))
-        return self._has_caught_up() and has_contributors and not self._volunteering.is_stale
+        return self._has_caught_up() and has_contributors and not self.is_stale()
 
     def awaits_company(self) -> bool:
         return self._volunteering.must_wait

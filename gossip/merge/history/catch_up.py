@@ -24,6 +24,7 @@ from gossamer.gossip.merge.history.compliance import Compliance
 from gossamer.gossip.merge.history.followers import Branch, Followers, Heads, followers_of
 from gossamer.gossip.merge.history.non_voters import NonVoters
 from gossamer.gossip.merge.history.rivals import Rivals
+from gossamer.gossip.merge.host import Witnesses
 from gossamer.gossip.merge.messages import BranchHead, CommittedRecord
 from gossamer.gossip.merge.rules.blob_sizes import MergeShape
 from gossamer.gossip.merge.rules.combination import check_branch_head, refuses
@@ -44,7 +45,6 @@ class MergeCatchUp:
     """Examines branches, one at a time.
 
     ``switch(branch, followers, head)`` moves to ``branch``, unless the chain has left ``head`` for another record.
-    ``standby()`` returns the members that do not train, and so cannot evaluate a branch.
     """
 
     def __init__(
@@ -58,12 +58,12 @@ class MergeCatchUp:
         ask: AskForRecord,
         switch: Callable[[Branch, Collection[PeerId], bytes], Awaitable[None]],
         followers: Followers,
-        standby: Callable[[], Collection[PeerId]],
+        witnesses: Witnesses,
         compliance: Compliance,
     ) -> None:
         self._compliance = compliance
         self._followers = followers
-        self._standby = standby
+        self._witnesses = witnesses
         self._swarm = swarm
         self._chain = chain
         self._shape = shape
@@ -164,9 +164,10 @@ class MergeCatchUp:
     def _is_stub_beside(self, theirs: BranchHead) -> bool:
         """Return whether this node's branch is too short to be worth a combination, which all would have to download.
 
-        A member that sleeps before its last merges have reached the others wakes up with such a branch.
+        A member that sleeps before its last merges have reached the others wakes up with such a branch. One that
+        was not away keeps its own, because a forger can claim any length.
         """
-        if not self._shape.rules.distrusts_branches or not dwarfs(theirs, self._own):
+        if not (self._witnesses.is_stale() and dwarfs(theirs, self._own)):
             return False
         earlier = self._chain.records()[: -self._shape.rotation]
         return not earlier or supersedes(theirs, _head_of(earlier[-1]))
@@ -264,7 +265,7 @@ class MergeCatchUp:
         since_fork = [each for each in branch if not contains(self._own, _head_of(each))]
         followers = followers_of(since_fork, heads)
         able = set[str](followers).difference(self._non_voters.stuck)
-        able &= voters_at(newest.record).difference(self._standby())
+        able &= voters_at(newest.record).difference(self._witnesses.not_training())
         decides = self._defers_to(peer, branch, heads)
         # A side whose branch already contains this one has nothing to combine.
         decides &= bool(able) and not supersedes(theirs.head, self._own)

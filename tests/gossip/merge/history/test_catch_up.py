@@ -343,7 +343,7 @@ async def test_hints_from_dead_members_are_skipped(autojump_clock):
         non_voters=NonVoters(),
         switch=None,
         followers=None,
-        standby=set,
+        witnesses=None,
         compliance=None,
     )
     for peer in dead:
