@@ -188,7 +188,8 @@ def test_the_original_weights_must_be_better(original, is_used):
 def test_transformers_and_llama_cpp_give_the_answer_of_chat(home, tmp_path, export, chat, is_tied):
     base = tmp_path / "base"
     gguf_models.save_model(base, "smollm2", template=gguf_models.TEMPLATE, tie_word_embeddings=is_tied)
-    store_text_run(home, base, ROWS.replace('"e"', '"e", "l", "i"') + FAST, steps=10)
+    gentle = FAST.replace("0.01", "0.001")  # At a high rate, the answer depends on how the CPU rounds.
+    store_text_run(home, base, ROWS.replace('"e"', '"e", "l", "i"') + gentle, steps=5)
     answer = chat("--which", "live")["text"]
     assert answer.strip()
     assert answer != chat("--which", "base")["text"]
