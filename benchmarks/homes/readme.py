@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 README = Path(__file__).parents[2] / "README.md"
-SECTION = "Fine-tune with friends"
+SECTION, EXAMPLES = "Quick start", "Examples"
 
 Command = tuple[str, ...]
 
@@ -28,14 +28,14 @@ class Instructions:
 
 def instructions(readme: str) -> Instructions:
     """Parse the README, and apply its option for own data. Raises ValueError if its steps change."""
-    shown = commands(readme, SECTION)
+    shown = [command for command in commands(readme, SECTION) if command[0] == "gossamer"]
     expected = [f"gossamer {verb}" for verb in ("data", "run", "join", "chat", "export")]
     if (found := [" ".join(command[:2]) for command in shown]) != expected:
         raise ValueError(
             f"the README's section {SECTION!r} has {found}, but the benchmark expects {expected}"
         )
     _, start, join, _, export = shown
-    (use_model,) = code_blocks(readme, SECTION, "python")
+    use_model = code_blocks(readme, EXAMPLES, "python")[0]
     return Instructions(
         start=tuple(word for word in start if word != "--share-data"),
         invite=("gossamer", "invite"),

@@ -1,4 +1,4 @@
-"""Three users in three homes follow the README's "Fine-tune with friends", from the first command to the export.
+"""Three users in three homes follow the README's quick start, from the first command to the export.
 
     python -m benchmarks.homes.walkthrough [--runs N] [--lose-quorum] [--steps N] [--out FOLDER]
 

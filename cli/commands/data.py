@@ -84,7 +84,7 @@ def show(
         raise typer.BadParameter("pass either --model or --run; for the run's model directory, use --base")
     if base is not None and run is None:
         raise typer.BadParameter("--base needs --run; to show the data for a model directory, use --model")
-    common.show_log()
+    common.show_log(brief=True)
     home, data = common.home, single_data(paths)
     stored = find_run(home, str(run)) if run and not run.is_file() and names_a_run(home, str(run)) else None
     resumed = None  # The run whose remembered data is shown.
