@@ -170,7 +170,7 @@ def _for_new_text(length: Length, request: RunRequest) -> Length:
     assert length.epoch_tokens
     spec, tokens = length.spec, default_tokens(length.spec, length.epoch_tokens, USUAL_TOKENS)
     spec = replace(spec, train=replace(spec.train, patience=request.length.patience or UNSET))
-    return with_default_length(dataclasses.replace(length, spec=spec), tokens).with_extra_reading()
+    return with_default_length(dataclasses.replace(length, spec=spec), tokens)
 
 
 def _plan_private(

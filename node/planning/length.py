@@ -183,12 +183,12 @@ class Length:
             return self._with_epochs_max(1.0).with_extra_reading()
         return self._with_epochs_max(min(self.epochs_max, float(math.ceil(SHARED_STEPS_MIN / epoch_steps))))
 
-    def with_extra_reading(self) -> Length:
+    def with_extra_reading(self, epochs_max: float = SMALL_DATA_EPOCHS) -> Length:
         """Let a swarm spend some of the time that it saves on reaching one machine's loss."""
         shared = self.spec.shared_data
-        if not (shared and shared.epochs and shared.epochs < SMALL_DATA_EPOCHS):
+        if not (shared and shared.epochs and shared.epochs < epochs_max):
             return self
-        extended = msgspec.structs.replace(shared, swarm_epochs_max=float(SMALL_DATA_EPOCHS))
+        extended = msgspec.structs.replace(shared, swarm_epochs_max=float(epochs_max))
         return replace(self, spec=with_shared_data(self.spec, extended))
 
     def _with_epochs_max(self, epochs: float | None) -> Length:

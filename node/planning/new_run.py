@@ -197,8 +197,6 @@ def _plan_pretraining(
     length = plan_length(tune.spec, asked, location, local_model, config, doing=doing, read_all=True, fit=fit)
     if asked.steps or asked.time_s:
         length = length.with_usual_epochs_max()
-    elif not asked.is_given:
-        length = length.with_extra_reading()
     tune, faster = replace(tune, spec=length.spec), None
     if (
         request.from_scratch

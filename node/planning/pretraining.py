@@ -79,16 +79,24 @@ def fit_pretraining(
 
 
 def default_tokens(spec: RunSpec, epoch_tokens: float, usual_tokens: int) -> float:
+    return min(usual_tokens, _useful_epochs(spec, epoch_tokens) * epoch_tokens)
+
+
+def _useful_epochs(spec: RunSpec, epoch_tokens: float) -> float:
     """A pretrained model memorizes a small text sooner than a large one, so ten times the text adds an epoch."""
     epochs = SMALL_TEXT_EPOCHS + max(0.0, math.log10(epoch_tokens / SMALL_TEXT_TOKENS))
-    epochs = SMALL_DATA_EPOCHS if spec.is_from_scratch else min(epochs, SMALL_DATA_EPOCHS)
-    return min(usual_tokens, epochs * epoch_tokens)
+    return SMALL_DATA_EPOCHS if spec.is_from_scratch else _rounded(min(epochs, SMALL_DATA_EPOCHS))
+
+
+def _rounded(epochs: float) -> float:
+    return float(f"{epochs:.3g}")
 
 
 def with_default_length(length: Length, tokens: float) -> Length:
     """A pretrained model that repeats its text does so only as long as the held-out loss falls."""
     assert length.epoch_tokens
-    length = length.with_epochs(epochs := float(f"{tokens / length.epoch_tokens:.3g}"))
+    epochs, useful = _rounded(tokens / length.epoch_tokens), _useful_epochs(length.spec, length.epoch_tokens)
+    length = length.with_epochs(epochs).with_extra_reading(useful)
     spec = length.spec
     if epochs <= 1 or spec.is_from_scratch or spec.train.patience or not length.held_out_bytes:
         return length
