@@ -35,7 +35,10 @@ _PLACEHOLDER = "PLACEHOLDER"
 _MARKUP_CHARS_MIN = 5
 _OPENING_TOKENS_MAX = 16
 _ASKED_SENTENCE = re.compile(r"(?<=[.!?。！？؟।\n])[^.!?。！？؟।\n]{12,120}[?？؟፧]")
+_BROKEN = "\N{REPLACEMENT CHARACTER}"
+"""What a part of a character is decoded as."""
 _Pair = tuple[list[int], list[int]]
+_Decode = Callable[[list[int]], str]
 
 
 class Answered(NamedTuple):
@@ -81,8 +84,8 @@ def answer_held_out(
             answer.step()
         yield Answered(
             shown,
-            decode(expected[:ANSWER_TOKENS_MAX]).strip() + CUT_OFF * (len(expected) > ANSWER_TOKENS_MAX),
-            answer.text.strip() + CUT_OFF * (answer.finish_reason != "stop"),
+            _trimmed(decode(expected[:ANSWER_TOKENS_MAX])) + CUT_OFF * (len(expected) > ANSWER_TOKENS_MAX),
+            _trimmed(answer.text) + CUT_OFF * (answer.finish_reason != "stop"),
             is_continuation,
         )
 
@@ -103,10 +106,9 @@ def _examples(chat_format: ChatFormat, documents: list[_Pair], asked: Sequence[s
     for tokens, expected in questions:
         shown, prompt = _question_prompt(chat_format, tokens, expected, context)
         yield _Example(shown, prompt, expected[len(prompt.tokens) - len(tokens) :], False)
-    for tokens, expected in itertools.islice(() if questions else _beginnings(documents), QUESTIONS):
-        yield _Example(
-            decode(tokens).strip(), Prompt(tokens, chat_format.text_ends, context, 0), expected, True
-        )
+    for tokens, expected in itertools.islice(() if questions else _beginnings(documents, decode), QUESTIONS):
+        prompt = Prompt(tokens, chat_format.text_ends, context, 0)
+        yield _Example(_trimmed(decode(tokens)), prompt, expected, True)
 
 
 def _documents(sequences: Iterable[PackedSequences]) -> Iterator[_Pair]:
@@ -125,11 +127,24 @@ def _questions(documents: Iterable[_Pair], length_max: int) -> Iterator[_Pair]:
             yield tokens[: first + 1], _trained(targets[first:])
 
 
-def _beginnings(documents: Iterable[_Pair]) -> Iterator[_Pair]:
+def _beginnings(documents: Iterable[_Pair], decode: _Decode) -> Iterator[_Pair]:
     """Yield the first tokens of each plain text, and those that follow."""
     for tokens, targets in documents:
         if len(trained := _trained(targets)) > BEGINNING_TOKENS:
-            yield tokens[:BEGINNING_TOKENS], trained[BEGINNING_TOKENS - 1 :]
+            cut = _end_of_beginning(tokens[: min(len(trained), 2 * BEGINNING_TOKENS)], decode)
+            yield tokens[:cut], trained[cut - 1 :]
+
+
+def _end_of_beginning(tokens: list[int], decode: _Decode) -> int:
+    """Cut after a word. In a script without spaces, cut at least between characters, which may take several tokens."""
+    texts = {cut: decode(tokens[:cut]) for cut in range(BEGINNING_TOKENS, len(tokens))}
+    whole, cuts = decode(tokens), [cut for cut, text in texts.items() if not text.endswith(_BROKEN)]
+    after_words = [cut for cut in cuts if whole[len(texts[cut]) :][:1].isspace()]
+    return min(after_words or cuts, default=BEGINNING_TOKENS)
+
+
+def _trimmed(excerpt: str) -> str:
+    return excerpt.strip(_BROKEN).strip()
 
 
 def _trained(targets: list[int]) -> list[int]:

@@ -20,7 +20,7 @@ from gossamer.node.model.weights import Provenance, Weights
 from gossamer.node.result.examples import read_examples
 from gossamer.node.result.storage import read_measurements
 from gossamer.training.chat.decoding import Decoder, with_weights
-from gossamer.training.chat.examples import BEGINNING_TOKENS, CUT_OFF, answer_held_out
+from gossamer.training.chat.examples import CUT_OFF, _beginnings, answer_held_out
 from gossamer.training.chat.prompts import ChatFormat
 from gossamer.training.chat.sampling import Sampling
 from gossamer.training.data.documents import ChatMessage
@@ -130,7 +130,9 @@ def test_continuations_are_sampled_reproducibly(tmp_path, monkeypatch):
     tokens = np.array([chat_format.prompt([ChatMessage("user", text)], context=64, max_tokens=1).tokens])
     assert chat_format.tokenizer.decode(tokens[0].tolist()) == text
     packed = PackedSequences(tokens[:, :-1], np.arange(tokens.size - 1)[None], tokens[:, 1:])
-    written = model.generate(torch.tensor(tokens[:, :BEGINNING_TOKENS]), max_new_tokens=5, do_sample=False)
+    written = model.generate(
+        torch.tensor(tokens[:, : len("The quick brown fox")]), max_new_tokens=5, do_sample=False
+    )
     (only,) = answer_held_out(chat_format, Decoder(model), [packed], lambda: 0)
     (again,) = answer_held_out(chat_format, Decoder(model), [packed], lambda: 0)
     monkeypatch.setattr("gossamer.training.chat.examples.Sampling", lambda: Sampling(temperature=0))
@@ -141,4 +143,19 @@ def test_continuations_are_sampled_reproducibly(tmp_path, monkeypatch):
     assert text.replace(" ", "").startswith(
         (only.question + only.expected.removesuffix(CUT_OFF)).replace(" ", "")
     )
-    assert greedy.answer == chat_format.tokenizer.decode(written[0, -5:].tolist()).strip() + CUT_OFF
+    continuation = chat_format.tokenizer.decode(written[0, -5:].tolist())
+    assert greedy.answer == continuation.strip("\ufffd ") + CUT_OFF
+
+
+@pytest.mark.parametrize(
+    ("text", "beginning"),
+    [("தமிழ் மொழி இனிது", "தமிழ் மொழி"), ("日本語の文章には空白がありません", "日本語の文章")],
+    ids=["Tamil", "Japanese"],
+)
+def test_a_beginning_ends_after_a_word_or_at_least_a_character(text, beginning):
+    ((tokens, following),) = _beginnings([(ids := list(text.encode()), ids[1:])], decoded_bytes)
+    assert (decoded_bytes(tokens), decoded_bytes(following)) == (beginning, text.removeprefix(beginning))
+
+
+def decoded_bytes(tokens):
+    return bytes(tokens).decode(errors="replace")
