@@ -215,6 +215,8 @@ class Conservation(BaseChecker):
         weights: Tensor,
         data: Data,
     ) -> None:
+        if machine.weights_node is not node:  # A process runs on for an instant after its power is cut.
+            return
         member, host = self._members[machine.number], node.mode.merge_host
         steps = self._snapshots.get(weights, member.steps)
         progress = self._progress(node, partition, weights, base)

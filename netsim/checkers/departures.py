@@ -21,9 +21,9 @@ from gossamer.node.weights.mode import WeightsNode
 class Departures(BaseChecker):
     """A departure is true and durable when it is announced, and persists across restarts until the member rejoins.
 
-    Two records in one round always require a timeout: a voter gave up on a silent member, or a returning
-    member gave up on its confirmations. Departures alone never suffice, whether they arrive, are lost or are
-    withdrawn at once. The ``agreement`` checker cannot verify this, because it allows two records whenever
+    Two records in one round always require a timeout: a voter gave up on a member that was silent or failed to
+    vote, or a returning member gave up on its confirmations. Departures alone never suffice, whether they arrive, are
+    lost or are withdrawn at once. The ``agreement`` checker cannot verify this, because it allows two records whenever
     their electorates differ enough.
     """
 
@@ -83,11 +83,12 @@ class Departures(BaseChecker):
     def _has_timed_out(
         self, machine: MachineView, node: WeightsNode, round_: MergeRound, started_s: float
     ) -> bool:
-        now_s = trio.current_time()
+        now_s, timeout_s = trio.current_time(), ABSENT_PERIODS_CONFIRMED * self.world.spec.merge.period_s
         awaited = round_.voters(node.mode.merger.departures.departed(round_)) - {node.contact.local}
         silent_s = max((node.contact.members.unheard_s(peer, now_s) for peer in awaited), default=0.0)
         return (
-            min(silent_s, now_s - started_s) > ABSENT_PERIODS_CONFIRMED * self.world.spec.merge.period_s
+            min(silent_s, now_s - started_s) > timeout_s
+            or not awaited.isdisjoint(node.mode.merger.non_voters.failing_since(now_s - timeout_s))
             or not awaited.isdisjoint(
                 node.mode.merger.rivals.members()
             )  # An earlier fork needed the timeout.

@@ -67,3 +67,13 @@ def test_merges_go_on_after_a_branch_has_passed_the_part_that_is_left_to_an_abse
 @pytest.mark.system
 def test_a_member_that_left_its_branch_for_weights_that_never_arrive_loses_no_step():
     assert run_seed(load_scenario("users-swarm-test"), 190028, emit=lambda line: None).failures == []
+
+
+@pytest.mark.system
+def test_a_power_cut_while_a_member_encodes_repeats_no_step():
+    assert run_seed(load_scenario("users-swarm-test"), 202084, emit=lambda line: None).failures == []
+
+
+@pytest.mark.system
+def test_two_voters_whose_devices_hang_together_heal_their_fork():
+    assert run_seed(load_scenario("users-swarm-test"), 202085, emit=lambda line: None).failures == []
