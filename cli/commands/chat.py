@@ -229,17 +229,17 @@ def _open_model(common: CommandContext, source: ModelOptions, request: Chat) -> 
             model = _load_stored(common, source, home.remembered_run(), error)
         else:
             assert ready.which is not None
-            _tell_choice(common, request, ready.which)
+            _print_choice(common, request, ready.which)
             weights = WEIGHTS_NAMES[ready.which]
             yield lambda chat, show: _ask_node(common, chat, show), f"the running node's {weights}"
             return
     with contextlib.closing(model):
         model.format.context(request.context)
-        _tell_choice(common, request, model.which)
+        _print_choice(common, request, model.which)
         yield model.answer, source.model or f"{owner} {WEIGHTS_NAMES[str(model.which)]}"
 
 
-def _tell_choice(common: CommandContext, request: Chat, which: str | None) -> None:
+def _print_choice(common: CommandContext, request: Chat, which: str | None) -> None:
     if request.which is None and which == "best":
         common.hint(
             "using the best merge, because the held-out loss has risen since; --which merged selects the last"

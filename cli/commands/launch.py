@@ -103,10 +103,10 @@ def run(
         target = _beyond_closed(common, target, request, startup)
         start = resolve_start(home, target, request)
         startup.begin(start, peer)
-        start_notices.tell_resolved(common, start)
+        start_notices.print_resolved(common, start)
         with prepare_start(start, target, request, planner) as prepared:
-            start_notices.tell_prepared(common, prepared)
-            start_notices.tell_access(common, prepared, request)
+            start_notices.print_prepared(common, prepared)
+            start_notices.print_access(common, prepared, request)
             on_up = partial(welcome, common, prints_invite=fine_tune is not None)
             serve(replace(prepared.start, on_up=on_up), prepared.trainer)
 
@@ -123,7 +123,7 @@ def join(
     home = common.home
     config = request.config(home)
     _, public_peers = split_bootstrap(config, request.bootstrap)
-    start_notices.tell_public_network(common, config)
+    start_notices.print_public_network(common, config)
     named = read_swarm(common, text)  # This comes before any progress, because the user may have to paste it.
     with HubMeter.of(home).installed(), _reporter(common, config, request) as startup:
         startup.note("looking for the swarm")
@@ -146,7 +146,7 @@ def join(
         if swarm.invite and key == "ticket":
             start = replace(start, ticket=swarm.invite.ticket)
         startup.begin(start, peer)
-        start_notices.tell_joining(common, start, key, peer, is_new=is_new)
+        start_notices.print_joining(common, start, key, peer, is_new=is_new)
         serve(replace(start, waits_for_seat=wait, on_up=partial(welcome, common, prints_invite=False)))
 
 
@@ -166,7 +166,7 @@ def _beyond_closed(
     startup.note("continuing a closed run")
     with common.activity("continuing a closed run"):
         succession = succession_of(common.home, past, request)
-    start_notices.tell_succession(common, past, succession.successor, is_new=succession.is_new)
+    start_notices.print_succession(common, past, succession.successor, is_new=succession.is_new)
     return _beyond_closed(common, Resume(succession.successor), request, startup)
 
 

@@ -1,4 +1,4 @@
-"""Tells the user what has been decided about a start. Nothing here changes it."""
+"""Prints what has been decided about a start. Nothing here changes it."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ def detail(common: CommandContext, text: str) -> None:
         common.hint(text)
 
 
-def tell_succession(common: CommandContext, closed: PastRun, successor: bytes, *, is_new: bool) -> None:
+def print_succession(common: CommandContext, closed: PastRun, successor: bytes, *, is_new: bool) -> None:
     old, new = closed.id.hex()[:16], successor.hex()[:16]
     if is_new:
         common.warn(
@@ -50,7 +50,7 @@ def tell_succession(common: CommandContext, closed: PastRun, successor: bytes, *
         detail(common, f"run       {new}, which continues the closed run {old}")
 
 
-def tell_resolved(common: CommandContext, start: NodeStart) -> None:
+def print_resolved(common: CommandContext, start: NodeStart) -> None:
     """Say what is known before the model is loaded, so that the user can stop early."""
     if start.config.public and start.started_by != "program":
         if start.spec is not None:
@@ -58,10 +58,10 @@ def tell_resolved(common: CommandContext, start: NodeStart) -> None:
             _recommend_keeper(common)
         elif past := past_run(start.home, start.run_id):
             _warn_without_stewards(common, past.spec)
-    tell_public_network(common, start.config)
+    print_public_network(common, start.config)
     if flags := start.inherited.as_flags():
         announce("remembered options", [("options", f"as before: {flags}")], options=flags)
-    _tell_dropped(common, start)
+    _print_dropped(common, start)
     if start.spec and start.spec.needs_subspace and start.bootstrap:
         common.warn(
             "warning   the run is calibrated on this machine's data, so its file starts another run elsewhere\n"
@@ -71,15 +71,15 @@ def tell_resolved(common: CommandContext, start: NodeStart) -> None:
         _explain_custom_run(common, start.run_id)
 
 
-def tell_prepared(common: CommandContext, prepared: Prepared) -> None:
+def print_prepared(common: CommandContext, prepared: Prepared) -> None:
     spec = prepared.start.spec
     if prepared.superseded:
-        tell_superseded(common, prepared.superseded)
+        print_superseded(common, prepared.superseded)
     if spec and spec.stewards and not prepared.start.bootstrap:
         _warn_unless_steward(common, spec, prepared.start.run_id)
 
 
-def tell_access(common: CommandContext, prepared: Prepared, request: StartRequest) -> None:
+def print_access(common: CommandContext, prepared: Prepared, request: StartRequest) -> None:
     start = prepared.start
     key_file = start.home.swarm_key_file(start.run_id)
     if prepared.has_new_key and start.spec is None:
@@ -111,7 +111,7 @@ def _warn_unless_steward(common: CommandContext, spec: RunSpec, run: bytes) -> N
         )
 
 
-def tell_joining(
+def print_joining(
     common: CommandContext, start: NodeStart, key: KeyOutcome | None, peer: str, *, is_new: bool
 ) -> None:
     detail(common, f"identity  {peer}{' (new)' if is_new else ''}")
@@ -125,7 +125,7 @@ def tell_joining(
             detail(common, note)
         else:
             common.hint(note)
-    _tell_dropped(common, start)
+    _print_dropped(common, start)
     if not start.config.display_name:
         TERMINAL.show(
             [("name", f"others see you as {short_peer(peer)}; choose a name with --display-name NAME")]
@@ -137,7 +137,7 @@ def _recommend_keeper(common: CommandContext) -> None:
     common.hint("          on a machine that is always on, run: gossamer join 'INVITE' --no-train")
 
 
-def tell_public_network(common: CommandContext, config: NodeConfig) -> None:
+def print_public_network(common: CommandContext, config: NodeConfig) -> None:
     if not (config.public or config.relays):
         return
     if config.public:
@@ -153,7 +153,7 @@ def tell_public_network(common: CommandContext, config: NodeConfig) -> None:
     common.hint(f"          to turn this off: {option}")
 
 
-def tell_superseded(common: CommandContext, past: PastRun) -> None:
+def print_superseded(common: CommandContext, past: PastRun) -> None:
     old, stored = past.id.hex(), trio.run(StoredRun.open, common.home, past)
     common.hint(
         f"new run   the file of {past.spec.name} has changed, so this is a new run that starts at step 0"
@@ -164,7 +164,7 @@ def tell_superseded(common: CommandContext, past: PastRun) -> None:
         common.hint(f"          or stop, and return to the earlier run: gossamer run --run {old}")
 
 
-def _tell_dropped(common: CommandContext, start: NodeStart) -> None:
+def _print_dropped(common: CommandContext, start: NodeStart) -> None:
     if flags := start.dropped.as_flags():
         common.hint(f"options   not kept from the last start: {flags}; to keep them, stop and add them")
 

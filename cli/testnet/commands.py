@@ -101,7 +101,7 @@ def _supervise(common: CommandContext, plan: LaunchPlan, notice: str, prepared_s
             common.hint(
                 f"\ntalk to it: gossamer chat --home {shell.quote(display_path(plan.folder / 'node-1'))}"
             )
-        _tell_real_run(common, report)
+        _print_real_run(common, report)
 
     supervisor = Supervisor(plan, view_for(err, f"testnet {spec.name}"), reported=show, prepared_s=prepared_s)
     report = trio.run(supervisor.run)
@@ -110,7 +110,7 @@ def _supervise(common: CommandContext, plan: LaunchPlan, notice: str, prepared_s
     check_weights(report)
 
 
-def _tell_real_run(common: CommandContext, report: FinalReport) -> None:
+def _print_real_run(common: CommandContext, report: FinalReport) -> None:
     if report.real_run and report.weights_agree:
         common.hint(f"start the real run: {report.real_run}")
 
@@ -147,7 +147,7 @@ def status(common: CommandContext, folder: Folder = TESTNET_FOLDER) -> None:
     common.print(rows, nodes_table(rows) if rows else "not running; final report:")
     if report is not None:
         common.print(report, report_view(report))
-        _tell_real_run(common, report)
+        _print_real_run(common, report)
 
 
 @command(testnet_app, "dashboard")

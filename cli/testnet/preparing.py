@@ -128,7 +128,7 @@ def _model_spec(
         raise another_testnet(options.folder)
     with contextlib.closing(Planner()) as planner:
         file, plan = plan_spec(common, home, request, config, planner)
-    _tell_coverage(common, replace(plan.length, members=options.nodes))
+    _print_coverage(common, replace(plan.length, members=options.nodes))
     return load_run_spec(file)
 
 
@@ -137,7 +137,7 @@ def _builtin_spec(
 ) -> RunSpec:
     length = replace(request.length, members=options.nodes)
     plan = plan_run(replace(request, name=request.name or "testnet", length=length), config, common.doing)
-    _tell_coverage(common, plan.length)
+    _print_coverage(common, plan.length)
     return as_requested(supervisor_home(options.folder), request, plan.spec)
 
 
@@ -178,11 +178,11 @@ def _with_epochs(common: CommandContext, spec: RunSpec, asked: LengthRequest, co
     location = locate_data(config.data_path, config)
     model = find_local_model(spec, config.base_path)
     length = plan_length(spec, asked, location, model, config, doing=common.doing, timed=False)
-    _tell_coverage(common, length)
+    _print_coverage(common, length)
     return length.spec
 
 
-def _tell_coverage(common: CommandContext, length: Length) -> None:
+def _print_coverage(common: CommandContext, length: Length) -> None:
     who = "the node covers" if length.members == 1 else f"together, the {length.members} nodes cover"
     common.hint(f"{who} {length.coverage()}")
 

@@ -40,7 +40,7 @@ SILENT_S = 120.0
 """A node sends news several times a second, so a wait ends if it has been silent for this long."""
 QUIET_S = 60.0
 """After ``reopen``, the node's problems are not repeated for this long. They may only say that the program was gone."""
-TELL_AFTER_S, TELL_EVERY_S = 2.0, 15.0
+REPORT_AFTER_S, REPORT_EVERY_S = 2.0, 15.0
 TIMED_STEPS = 5
 POLL_S = 0.02
 _ORDERS: dict[type, Order] = {protocol.Read: Order.READ, protocol.Write: Order.WRITE, protocol.Add: Order.ADD}
@@ -325,7 +325,7 @@ class NodeConnection:
 
     def _serve_until_resumed(self, timeout_s: float = float("inf")) -> protocol.Resume:
         endpoint, now_s = self._endpoint, time.perf_counter()
-        deadline_s, tell_s, self._heard_s = now_s + timeout_s, now_s + TELL_AFTER_S, now_s
+        deadline_s, report_s, self._heard_s = now_s + timeout_s, now_s + REPORT_AFTER_S, now_s
         while True:
             if endpoint.jobs and (resume := self._serve_next()):
                 self._stepped_s = time.perf_counter()
@@ -336,9 +336,9 @@ class NodeConnection:
             ):
                 endpoint.channel.close()
                 raise NodeGone("the node has stopped", fix=f"read its log: {self._launcher.log_file}")
-            if now_s > tell_s and self.news.waiting:
+            if now_s > report_s and self.news.waiting:
                 log.info("%s", self.news.waiting)
-                tell_s = now_s + TELL_EVERY_S
+                report_s = now_s + REPORT_EVERY_S
             self._wait(lambda: False, 0.5)
 
     def _wait(self, condition: Callable[[], bool], timeout_s: float) -> bool:

@@ -1,4 +1,4 @@
-"""Everything that users are told about a node, as labelled rows. A view decides only where each kind of row goes."""
+"""Everything that users see of a node, as labelled rows. A view decides only where each kind of row goes."""
 
 from __future__ import annotations
 

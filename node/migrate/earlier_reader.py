@@ -1,4 +1,4 @@
-"""Works out what version 0.6.0 held out of a run that kept no list of it, as one with shared or streamed data.
+"""Computes what version 0.6.0 held out of a run that kept no list of it, as one with shared or streamed data.
 
 That version read copies, more scaffolding, and splits with a language's suffix as training data. It removed the number
 of a line only if the line had a space, and compared texts at the ends of their sentences. It unpacked a

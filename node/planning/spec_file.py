@@ -48,8 +48,8 @@ ABOUT = {
     "exchange": "The steps between merges or exchanges.",
     "merge": "How merges are checked, and how long they wait for stragglers.",
     "outer": "The outer optimizer, which applies the members' average.",
-    "card": "What the model card says about the data. Everyone who joins the run can read it.",
-    "earlier": "The training behind the initial weights, for the model card. Everyone who joins the run can read it.",
+    "card": "What the model card says about the data. Every member can read it.",
+    "earlier": "The training behind the initial weights, for the model card. Every member can read it.",
 }
 ABOUT_OWN_DATA = {
     "text": "Each member supplies its own text with --data PATH (a file or a folder). It never leaves the machine.",

@@ -29,7 +29,7 @@ class CorpusFacts(msgspec.Struct, frozen=True):
     """The size of the training files in each subfolder, the largest first. The folder's own files are in ``.``."""
 
     def rows(self) -> Iterator[tuple[str, str]]:
-        """Yield a label and a line for each fact that is worth telling."""
+        """Yield a label and a line for each notable fact."""
         counts = ((self.identical_files, "identical file"), (self.identical_texts, "identical text"))
         if dropped := " and ".join(pluralize(count, noun) for count, noun in counts if count):
             yield (

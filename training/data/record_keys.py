@@ -45,7 +45,7 @@ from gossamer.training.data.parsing.structured_files import (
 )
 from gossamer.training.data.read_report import ReadReport
 
-TELLING_CHARACTERS = 20
+DISTINCTIVE_CHARACTERS = 20
 """A shorter line or value, such as "yes", is in too many unrelated files."""
 GUESSED_RECORDS, GUESSED_VALUES = 200, 8
 """Version 0.6 stored only the keys of documents, so pairs of values in a file's first records are tried too."""
@@ -109,7 +109,7 @@ def _keys_of_table(file: DataFile, text: TextFile, delimiters: str, columns: Col
 def _keys_of_lines(text: TextFile) -> Iterator[int]:
     with text.open() as stream:
         for line in map(str.strip, iter(lambda: stream.readline(EXAMPLE_CHARACTERS_MAX), "")):
-            if len(line) >= TELLING_CHARACTERS:
+            if len(line) >= DISTINCTIVE_CHARACTERS:
                 yield key_of(line.encode())
             if line.startswith('{"') and not isinstance(record := parse_line(line), UnusableExample):
                 yield from _keys_of_row(record, guesses=False)
@@ -124,9 +124,9 @@ def _keys_of_row(row: object, *, guesses: bool) -> Iterator[int]:
     if not (values := _values(row)):
         return
     yield _key_of_values(values)
-    yield from (_key_of_values([value]) for value in values if len(value) >= TELLING_CHARACTERS)
+    yield from (_key_of_values([value]) for value in values if len(value) >= DISTINCTIVE_CHARACTERS)
     for first, second in permutations(sorted(values, key=len)[-GUESSED_VALUES:], 2) if guesses else ():
-        if len(first + second) >= TELLING_CHARACTERS:
+        if len(first + second) >= DISTINCTIVE_CHARACTERS:
             turns = ChatMessage("user", first), ChatMessage("assistant", second)
             with suppress(UnicodeEncodeError):
                 yield key_of(document_bytes(Completion(first, second)))

@@ -152,7 +152,7 @@ class Trainer:
         if spec.train.sampling == "disjoint" and self.task.sequences is not None:
             self.reader = reader_of(self.task.sequences, run=spec.train.reading_key(run), peer=peer)
         self.replay: Replay | None = None
-        """Set by whoever has a folder for it."""
+        """Set by the caller, if it has a folder for it."""
         self.idle_steps = 0
         self._inherited_steps = 0
         self.dropped = DroppedSteps(str(self.device))

@@ -103,7 +103,7 @@ class Site:
         self, key: str, dashboard: Dashboard, actions: Actions, adapt_commands: Callable[[str], str]
     ) -> None:
         self.token = f"{dashboard.instance}-{secrets.token_hex(16)}"
-        """Its beginning tells a page whether it is still valid."""
+        """A page checks by its beginning whether it is still valid."""
         self._adapt_commands = adapt_commands
         self._actions = {name.encode(): action for name, action in actions.items()}
         self._key = key.encode()

@@ -1,6 +1,6 @@
 """Remembers where each member was last seen on this node's branch, for longer than the records are retained. No I/O.
 
-A fork begins where members part. These *marks* therefore tell at which merge a dropped branch began, and where in this
+A fork begins where members part. These *marks* therefore show at which merge a dropped branch began, and where in this
 node's data.
 """
 

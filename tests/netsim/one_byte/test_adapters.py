@@ -151,7 +151,7 @@ async def test_the_result_is_measured_once_and_again_after_a_late_member(tiny, a
         assert losses[0] != losses[1]
 
 
-async def test_nobody_waits_for_a_paused_member_which_stays_up_to_date(tiny, autojump_clock):
+async def test_no_peer_waits_for_a_paused_member_which_stays_up_to_date(tiny, autojump_clock):
     async with world(tiny, tiny.changed(steps=10), 2, step_s=3.0) as sim:
         first, second = await sim.start_all()
         async with supervised(tiny, second):

@@ -21,7 +21,7 @@ HERE = ("--listen", "/ip4/127.0.0.1/tcp/0", "--threads", "1")
 
 
 @pytest.mark.system
-async def test_invited_node_joins_and_a_second_founder_is_told_why_it_cannot(tmp_path: Path) -> None:
+async def test_invited_node_joins_and_a_second_founder_learns_why_it_cannot(tmp_path: Path) -> None:
     spec_file = tmp_path / "run.toml"
     spec_file.write_text(SPEC)
     run = run_id(load_run_spec(spec_file))
@@ -58,7 +58,7 @@ def are_connected(statuses) -> bool:
 
 
 @pytest.mark.system
-async def test_an_expired_invite_admits_only_a_member_and_a_run_id_nobody(tmp_path: Path) -> None:
+async def test_an_expired_invite_admits_only_a_member_and_a_run_id_admits_no_peer(tmp_path: Path) -> None:
     spec_file = tmp_path / "run.toml"
     spec_file.write_text(SPEC)
     run = run_id(load_run_spec(spec_file))

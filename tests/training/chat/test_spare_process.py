@@ -34,7 +34,7 @@ def test_a_spare_process_that_has_died_is_replaced():
     assert rendered_with("b") == "b"
 
 
-def test_a_process_that_nobody_takes_ends(monkeypatch: pytest.MonkeyPatch):
+def test_an_unused_process_ends(monkeypatch: pytest.MonkeyPatch):
     rendered_with("a")
     process, before = SPARE.take(), set(threading.enumerate())
     monkeypatch.setattr(spare_process, "KEPT_S", 0.0)

@@ -80,7 +80,7 @@ def test_no_choice_of_columns_or_format_renews_the_budget(read, ledger, tmp_path
         assert not has_spent(ledger, read(write(tmp_path / f"other.{other}", OTHER_ROWS)).ledger_keys())
 
 
-def test_unused_nested_columns_of_parquet_count_alike(read, ledger, tmp_path):
+def test_records_with_unused_nested_columns_of_parquet_are_protected(read, ledger, tmp_path):
     rows = [{"title": f"t{n}", "turns": [{"role": "assistant", "content": f"{n}"}]} for n in range(30)]
     file = write(tmp_path / "a.parquet", rows)
     charge(ledger, read(file, "text=title").ledger_keys().stored)

@@ -155,12 +155,12 @@ def _unwanted(splits: NamedSplits, source: Literal["text", "jsonl"]) -> dict[Dat
 
 
 def _copies(files: list[DataFile], source: Literal["text", "jsonl"]) -> dict[DataFile, SkipReason]:
-    """Of identical files that would be read alike, the one with the shortest name counts."""
+    """Of identical files that would be read in the same way, the one with the shortest name counts."""
     by_format: dict[str | None, list[DataFile]] = {}
     for file in sorted(files, key=lambda file: len(file.name)):
         if (kind := file_format(file)) or source == "text":
             by_format.setdefault(kind, []).append(file)
-    copies = (file for alike in by_format.values() for file in first_copies(alike))
+    copies = (file for group in by_format.values() for file in first_copies(group))
     return {
         file: SkipReason.COPY
         for file in copies

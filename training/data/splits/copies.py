@@ -39,10 +39,10 @@ def first_copies(files: Sequence[DataFile]) -> dict[DataFile, DataFile]:
     """
     sizes = Counter(file.size for file in files)
     heads = {file: _hash(file, HEAD_BYTES) for file in files if file.size > 0 and sizes[file.size] > 1}
-    alike, progress = Counter(heads.values()), ReadProgress("comparing files")
+    head_counts, progress = Counter(heads.values()), ReadProgress("comparing files")
     firsts: dict[bytes, DataFile] = {}
     copies = {}
-    for file in (file for file, head in heads.items() if alike[head] > 1):
+    for file in (file for file, head in heads.items() if head_counts[head] > 1):
         if (first := firsts.setdefault(_hash(file, file.size), file)) != file:
             copies[file] = first
         progress.add(file.size)

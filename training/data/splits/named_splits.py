@@ -146,7 +146,7 @@ def is_named_like_prose(name: str) -> bool:
 
 
 def ends_in_language(file: DataFile) -> bool:
-    """Return whether ``file`` is one side of a split, such as ``dev.de``. The content tells Polish from Perl."""
+    """Return whether ``file`` is one side of a split, such as ``dev.de``. Only its content rules out Perl."""
     suffix = PurePath(uncompressed_name(original_name(file.name)).lower()).suffix
     if not _LANGUAGE.fullmatch(suffix) or _PROJECT_SUFFIXES.fullmatch(suffix) or not any(_labels(file)):
         return False

@@ -9,7 +9,7 @@ KEPT_S = 30.0
 
 
 class SpareProcess:
-    """Holds at most one idle process, and ends it if nobody takes it within ``KEPT_S``."""
+    """Holds at most one idle process, and ends it if it is not taken within ``KEPT_S``."""
 
     def __init__(self) -> None:
         self._lock = threading.Lock()

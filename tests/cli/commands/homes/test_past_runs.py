@@ -8,7 +8,7 @@ import msgspec
 import pytest
 import trio
 
-from gossamer.cli.commands.start_notices import tell_superseded
+from gossamer.cli.commands.start_notices import print_superseded
 from gossamer.cli.common import CommandContext
 from gossamer.node.history.run_history import HISTORY_FILE, RunHistory
 from gossamer.node.home.disk import LocalDisk
@@ -24,7 +24,7 @@ LONGER = msgspec.structs.replace(OLD, train=TrainSpec(steps=40))
 
 def hints(folder: Path, spec: RunSpec, capfd: pytest.CaptureFixture[str]) -> str:
     if past := superseded_run(Home.at(folder), spec):
-        tell_superseded(CommandContext(home_path=folder), past)
+        print_superseded(CommandContext(home_path=folder), past)
     return capfd.readouterr().err
 
 

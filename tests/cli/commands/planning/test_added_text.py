@@ -36,7 +36,7 @@ OLD, NEW, NEWER = range(1000, 1600), range(2000, 2300), range(3000, 3300)
 
 
 def text_of(numbers, letters="aeilnf"):
-    """Each line can be told by its number."""
+    """Each line has a unique number."""
     return "".join(
         f"[{number}] {''.join(random.Random(number).choices(letters, k=40))}.\n" for number in numbers
     )
