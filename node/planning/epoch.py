@@ -61,6 +61,8 @@ class Epoch(msgspec.Struct, frozen=True, tag=True):
     """The sequences in each source of a mixture."""
     packed: float = 0.0
     """With differential privacy, ``sequences`` counts records, which would fill this many packed sequences."""
+    tokens: float = 0.0
+    """Of the first source, without the padding of its sequences. Known only for a Hugging Face model."""
 
 
 def measure_epoch(
@@ -118,8 +120,8 @@ def _measure_source(
     with contextlib.closing(
         ModelEncoder(pretrained, plain_completions=location.plain_completions)
     ) as encoder:
-        sequences = train_bytes * _sequences_per_byte(sample.documents(), encoder, spec, folder)
-    return Epoch(sequences, held_out_bytes, is_partial)
+        sequences, tokens = _scaled(sample.documents(), train_bytes, encoder, spec, folder)
+    return Epoch(sequences, held_out_bytes, is_partial, tokens=tokens)
 
 
 def _estimated(
@@ -136,9 +138,8 @@ def _estimated(
     if pretrained is not None:
         encoder = ModelEncoder(pretrained, plain_completions=location.plain_completions)
     with contextlib.closing(encoder):
-        return Epoch(
-            train_bytes * _sequences_per_byte(sample.documents(), encoder, spec, folder), held_out_bytes
-        )
+        sequences, tokens = _scaled(sample.documents(), train_bytes, encoder, spec, folder)
+    return Epoch(sequences, held_out_bytes, tokens=tokens)
 
 
 def _private_epoch(spec: RunSpec, location: DataLocation, pretrained: Pretrained, folder: Path) -> Epoch:
@@ -147,8 +148,8 @@ def _private_epoch(spec: RunSpec, location: DataLocation, pretrained: Pretrained
     with contextlib.closing(
         ModelEncoder(pretrained, plain_completions=location.plain_completions)
     ) as encoder:
-        packed = train_bytes * _sequences_per_byte(sample.documents(), encoder, spec, folder)
-    return Epoch(records.public_count, records.held_out_bytes, packed=packed)
+        packed, tokens = _scaled(sample.documents(), train_bytes, encoder, spec, folder)
+    return Epoch(records.public_count, records.held_out_bytes, packed=packed, tokens=tokens)
 
 
 def sample_in(folder: Path, spec: RunSpec) -> DataLocation:
@@ -163,12 +164,16 @@ def save_sample(documents: Iterable[Document], folder: Path, spec: RunSpec) -> D
     return location
 
 
-def _sequences_per_byte(documents: list[Document], encoder: Encoder, spec: RunSpec, folder: Path) -> float:
+def _scaled(
+    documents: list[Document], train_bytes: float, encoder: Encoder, spec: RunSpec, folder: Path
+) -> tuple[float, float]:
+    """Return the sequences and the tokens in ``train_bytes`` of text like ``documents``."""
     assert isinstance(spec.model, GptSpec | HuggingFaceSpec)
     location = save_sample(documents, folder, spec)
     tokens = TokenData.prepare("jsonl", location, encoder, held_out_bytes=SAMPLE_SPEC.held_out_bytes)
     sequences = tokens.batches(part=None, context=spec.model.context, batch=1, seed=b"")
-    return len(sequences) / sum(len(document_bytes(document)) for document in documents)
+    sample_bytes = sum(len(document_bytes(document)) for document in documents)
+    return train_bytes * (len(sequences) / sample_bytes), train_bytes * (sequences.tokens / sample_bytes)
 
 
 class _Sample:

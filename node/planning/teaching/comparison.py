@@ -52,10 +52,9 @@ def _candidate(request: RunRequest, config: NodeConfig) -> Candidate:
     if not isinstance(length.epoch, Epoch):
         raise length.epoch.as_error()
     assert plan.model is not None
-    assert plan.context is not None
     return Candidate(
         model=str(request.model),
-        tokens=round((length.epoch.packed or length.epoch.sequences) * plan.context.context),
+        tokens=round(length.epoch.tokens),
         epochs=length.epochs,
         duration_s=length.duration_s,
         member_needs_bytes=plan.model.needs,

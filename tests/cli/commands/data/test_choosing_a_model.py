@@ -48,6 +48,18 @@ def test_models_are_compared_without_their_weights(gossamer):
     assert error.startswith("./missing cannot be trained")
 
 
+def test_the_compared_tokens_do_not_include_padding(gossamer):
+    Path("texts").mkdir()
+    text = "".join(lines_of(WELSH))
+    for number in range(90):  # Each fills one sequence, and over half of another.
+        Path(f"texts/{number}.txt").write_text(text[number * 100 :][:100], encoding="utf-8")
+    command = "data", "show", "--data=texts", "--model=model", "--json"
+
+    counts = json.loads(gossamer(*command, "--examples=0").out)["counts"]
+    compared, _ = json.loads(gossamer(*command, "--model=model").out)["models"]
+    assert compared["tokens"] == pytest.approx(counts["tokens"], rel=0.03)
+
+
 def test_a_comparison_of_unusable_data_is_an_error(gossamer):
     done = gossamer("data", "show", "--data=nothing.txt", "--model=model", "--model=model")
     assert done.code != ExitCode.OK
