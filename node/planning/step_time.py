@@ -61,9 +61,11 @@ class Effort:
     """No step is taken if loading the model and STEPS_MIN steps are predicted to need longer."""
     run_s: float | None = None
     """The time that the run is to fill, if its steps are not known yet."""
+    micro_batches_max: int | None = None
+    """Only this many are timed of a step of adapters, whose update takes little time."""
 
 
-BRIEF = Effort(timed_s=0.2, total_s_max=15.0)
+BRIEF = Effort(timed_s=0.2, total_s_max=15.0, micro_batches_max=16)
 SIZING = Effort(timed_s=1.0, total_s_max=600.0)
 TIMING_SHARE_MAX = 0.1
 
@@ -129,9 +131,16 @@ def step_times(
         estimates = estimated(is_compiled=True)
         is_quick = is_quick and effort.run_s is not None
     if is_quick and not plan.forward_only:
+        parts = list(batches)
+        if work.frozen and effort.micro_batches_max:
+            parts = [min(batch, plan.rows * effort.micro_batches_max) for batch in batches]
         # The weights may be missing or damaged, which the node reports when it starts.
         with _freeing(device), contextlib.suppress(GossamerError, torch.OutOfMemoryError):
-            return _timed(*_on_sample(spec, work, folder), batches, model, plan, effort, config, compiles)
+            times = _timed(*_on_sample(spec, work, folder), parts, model, plan, effort, config, compiles)
+            return [
+                replace(time, seconds=time.seconds * (batch / part))
+                for time, batch, part in zip(times, batches, parts, strict=True)
+            ]
     return [StepTime(seconds, device.type, is_timed=False) for seconds in estimates]
 
 
