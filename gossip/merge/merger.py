@@ -24,15 +24,8 @@ from gossamer.gossip.merge.history.compliance import Compliance
 from gossamer.gossip.merge.history.followers import Followers
 from gossamer.gossip.merge.history.non_voters import NonVoters
 from gossamer.gossip.merge.history.rivals import Rivals
-from gossamer.gossip.merge.host import (
-    BlobPush,
-    BranchHost,
-    ContributionPolicy,
-    FullParticipation,
-    MergeHost,
-    NoWitnesses,
-    Witnesses,
-)
+from gossamer.gossip.merge.history.witnesses import NoWitnesses, Witnesses
+from gossamer.gossip.merge.host import BlobPush, BranchHost, ContributionPolicy, FullParticipation, MergeHost
 from gossamer.gossip.merge.messages import (
     MERGE_PROTOCOL,
     REJOIN_PROTOCOL,

@@ -24,7 +24,7 @@ from gossamer.gossip.merge.history.compliance import Compliance
 from gossamer.gossip.merge.history.followers import Branch, Followers, Heads, followers_of
 from gossamer.gossip.merge.history.non_voters import NonVoters
 from gossamer.gossip.merge.history.rivals import Rivals
-from gossamer.gossip.merge.host import Witnesses
+from gossamer.gossip.merge.history.witnesses import Witnesses
 from gossamer.gossip.merge.messages import BranchHead, CommittedRecord
 from gossamer.gossip.merge.rules.blob_sizes import MergeShape
 from gossamer.gossip.merge.rules.combination import check_branch_head, refuses

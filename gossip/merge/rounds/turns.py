@@ -13,10 +13,8 @@ from gossamer.gossip.merge.context import MergeContext
 from gossamer.gossip.merge.defense.auditor import Ask
 from gossamer.gossip.merge.defense.guard import Guard
 from gossamer.gossip.merge.history.non_voters import DEFERRALS
-from gossamer.gossip.merge.host import (
-    MemberCallbacks,
-    Witnesses,
-)
+from gossamer.gossip.merge.history.witnesses import Witnesses
+from gossamer.gossip.merge.host import MemberCallbacks
 from gossamer.gossip.merge.messages import (
     Ballot,
     CommittedRecord,
