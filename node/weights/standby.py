@@ -60,7 +60,7 @@ FILE = StoredFile("standby.json", KnownMembers, JSON)
 
 
 class StandbyMembers:
-    """Implements ``gossip.merge.host.Witnesses``."""
+    """Implements ``gossip.merge.history.witnesses.Witnesses``."""
 
     def __init__(
         self,
