@@ -43,6 +43,8 @@ from tests.training.tiny_models import CHATML, TUNED, edit_json, save_model
 
 ROWS = '[model.lora]\nrank = 2\ntrain_tokens = ["e"]\n'
 FAST = '[optimizer]\nkind = "adamw"\nlearning_rate = 0.01\nwarmup_steps = 0\n'
+FP32 = '[train]\nprecision = "fp32"\n'
+"""Otherwise an export scores in bf16 on the CPUs that multiply it."""
 
 
 @pytest.fixture
@@ -131,7 +133,7 @@ def test_4_bit_adapters_are_merged_into_the_base_that_suits_them(home, tmp_path,
     for parameter in model.parameters():
         parameter.data += 0.3 * torch.randn_like(parameter)
     model.save_pretrained(base)
-    trainer = store_text_run(home, base, ROWS, frozen=FrozenBase("nf4"))
+    trainer = store_text_run(home, base, ROWS + FP32, frozen=FrozenBase("nf4"))
     weights, tokens = trainer.layout.views(trainer.read()), torch.arange(10, 26)[None]
     Identity.generate().save(home.identity_file)
 
