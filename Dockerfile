@@ -1,7 +1,7 @@
 # Runs a node in a container.
 # CPU only:     docker build -t gossamer .
 # NVIDIA GPUs:  docker build -t gossamer --build-arg ACCELERATOR=cuda .    (run it with --gpus all)
-FROM python:3.11-slim-bookworm AS build
+FROM python:3.14-slim-trixie AS build
 
 ARG ACCELERATOR=cpu
 
@@ -18,8 +18,8 @@ RUN case "$ACCELERATOR" in \
     esac \
     && pip install -c constraints.txt "$(grep -om1 '^torch==[0-9.]*' constraints.txt)"
 
-# The compiler is only for the merge kernels. scripts/requirements.py avoids compiling any dependency.
-RUN apt-get update && apt-get install -y --no-install-recommends gcc libc6-dev
+# The compiler is for the merge kernels and miniupnpc.
+RUN apt-get update && apt-get install -y --no-install-recommends gcc libc6-dev make
 COPY pyproject.toml README.md LICENSE ./
 COPY scripts/requirements.py scripts/build_backend.py scripts/kernel_build.py scripts/
 RUN python scripts/requirements.py huggingface > requirements.txt \
@@ -34,7 +34,7 @@ COPY cli cli
 RUN pip install --no-deps -c constraints.txt libp2p .
 
 
-FROM python:3.11-slim-bookworm
+FROM python:3.14-slim-trixie
 
 # Triton needs a C compiler for torch.compile on a GPU.
 ARG ACCELERATOR=cpu

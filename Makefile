@@ -7,7 +7,8 @@ SHELL := /bin/bash
 # Without cached bytecode, every test process would compile all test files and parts of transformers again.
 unexport PYTHONDONTWRITEBYTECODE
 
-PYTHON ?= python3
+# The tested Python if it is installed, and otherwise the default one.
+PYTHON ?= $(or $(shell command -v python$$(cat .python-version)),python3)
 VENV := .venv
 BIN := $(VENV)/bin
 READY := $(VENV)/.ready
@@ -79,7 +80,7 @@ test-windows: $(READY) wheels  ## the platform tests, a mixed swarm, a testnet a
 	WINE_FOLDER=$(WINE_FOLDER) $(PYTEST) -rP tests/windows
 
 # Run the unit and callback tests in a separate environment with the oldest or newest versions that pyproject.toml allows.
-# torch is large, so test-lowest uses the pinned version. To choose one: make test-lowest TORCH=2.6.0
+# torch is large, so test-lowest uses the pinned version. To choose one: make test-lowest TORCH=2.9.0
 test-lowest: RESOLUTION := lowest-direct
 test-newest: RESOLUTION := highest
 test-lowest: TORCH ?= $(shell $(PYTHON) -B -c 'from training.devices.torch_builds import TORCH; print(TORCH)')
@@ -166,18 +167,20 @@ $(WHEELS_VENV)/.ready: constraints.txt
 	$(WHEELS_VENV)/bin/python -m pip install --quiet --disable-pip-version-check -c constraints.txt packaging 'setuptools>=77' ziglang
 	touch $@
 
+# An environment of a Python before 3.14 is replaced.
 # pip is upgraded first, because the version bundled with Python resolves three times more slowly.
 # torch is installed separately, in the build for this machine's GPU and driver; without a GPU, pip's configuration decides.
-# Dependencies take three steps so that none needs a C compiler (see scripts/requirements.py).
+# Some cards need an older torch, so its pin is dropped afterwards. scripts/requirements.py explains the other steps.
 # Bytecode is compiled on all cores instead of serially by pip, skipping rarely imported modules and ignoring files that are
 # not valid Python. Our own modules are included, or every start would recompile them under PYTHONDONTWRITEBYTECODE.
-$(READY): pyproject.toml constraints.txt scripts/preflight.sh scripts/requirements.py scripts/kernel_build.py training/kernels.c training/kernels_avx2.h
+$(READY): .python-version pyproject.toml constraints.txt scripts/preflight.sh scripts/requirements.py scripts/kernel_build.py training/kernels.c training/kernels_avx2.h
 	PYTHON=$(PYTHON) bash scripts/preflight.sh
-	test -x $(BIN)/python || $(PYTHON) -m venv $(VENV)
+	$(BIN)/python -c 'import annotationlib' 2>/dev/null || $(PYTHON) -m venv --clear $(VENV)
 	$(PIP) $$(grep '^pip==' constraints.txt)
 	torch=$$($(BIN)/python -P training/devices/torch_builds.py) && $(PIP) $$torch
 	$(BIN)/python scripts/requirements.py dev > $(VENV)/requirements.txt
-	$(PIP) --no-warn-conflicts -c constraints.txt -r $(VENV)/requirements.txt
+	grep -v '^torch==' constraints.txt > $(VENV)/constraints.txt
+	$(PIP) --no-warn-conflicts -c $(VENV)/constraints.txt -r $(VENV)/requirements.txt
 	$(PIP) --no-deps -c constraints.txt libp2p -e .
 	$(BIN)/python -m compileall -qq -j 0 -x '/($(RARELY_IMPORTED)|$(ONLY_FOR_DEVELOPMENT))/' $(VENV)/lib gossamer/common cli gossip netsim node p2p training || true
 	touch $@

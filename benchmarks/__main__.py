@@ -1,7 +1,5 @@
 """``make bench``: run the performance benchmarks in sequence, and exit with code 1 if any misses its target."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Awaitable, Callable
 

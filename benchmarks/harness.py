@@ -5,8 +5,6 @@ between its subject and its baseline and reports the median of the pairwise rati
 separate runs.
 """
 
-from __future__ import annotations
-
 import statistics
 from collections.abc import Sequence
 from dataclasses import dataclass

@@ -10,8 +10,6 @@ vde-wirefilter.
              -- carrier NAT -- home router -- host
 """
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import os

@@ -3,8 +3,6 @@
 The namespaces are removed at the end of the block. Needs root on Linux and iproute2.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import subprocess

@@ -8,8 +8,6 @@ full-length run goes unnoticed; pass a new file to ``--kept`` to measure everyth
 Rows are only ever appended. Outdated ones stay in the file, with the commit that produced them.
 """
 
-from __future__ import annotations
-
 import logging
 import os
 import subprocess
@@ -19,7 +17,6 @@ from concurrent.futures import ProcessPoolExecutor
 from functools import cache
 from multiprocessing import get_context
 from pathlib import Path
-from typing import Generic, TypeVar
 from unittest import mock
 
 import msgspec
@@ -52,10 +49,7 @@ class StoredRow(msgspec.Struct, frozen=True, kw_only=True):
     """The commit that produced the row. Empty outside a git checkout."""
 
 
-R = TypeVar("R", bound=StoredRow)
-
-
-class ResultStore(Generic[R]):
+class ResultStore[R: StoredRow]:
     """An append-only JSON Lines file of rows of one type, indexed by key."""
 
     def __init__(self, file: Path, row_type: type[R]) -> None:
@@ -97,7 +91,7 @@ def _commit() -> str:
     try:
         changed = git("status", "--porcelain", "--", "*.py")
         return git("rev-parse", "--short", "HEAD") + "-dirty" * bool(changed)
-    except (OSError, subprocess.CalledProcessError):
+    except OSError, subprocess.CalledProcessError:
         return ""
 
 

@@ -4,8 +4,6 @@ Results go to stdout, as text or, with ``--json``, as one JSON object per line. 
 stderr. Colour and animation are used only on terminals; ``--no-color`` and ``NO_COLOR`` turn colour off.
 """
 
-from __future__ import annotations
-
 import functools
 import inspect
 import os
@@ -14,7 +12,7 @@ from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass, is_dataclass, replace
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any, Literal, TypeVar
+from typing import TYPE_CHECKING, Annotated, Any, Literal
 
 import msgspec
 import typer
@@ -28,7 +26,6 @@ from gossamer.node.home.folder import Home
 if TYPE_CHECKING:
     from gossamer.node.params import Params
 
-T = TypeVar("T")
 PANEL = "Global options"
 WIDTH_WITHOUT_TERMINAL = 160
 
@@ -118,7 +115,7 @@ class CommandContext:
         else:
             self.out().print(text, soft_wrap=isinstance(text, str))
 
-    def request(
+    def request[T](
         self,
         method: str,
         params: Params | None = None,
@@ -223,7 +220,7 @@ def _grouped(parameters: list[inspect.Parameter], values: dict[str, Any]) -> dic
     return arguments
 
 
-def command(
+def command[T](
     app: typer.Typer, name: str | None = None, *, is_default: bool = False, **settings: Any
 ) -> Callable[[T], T]:
     """Register ``function(common, ...)`` as a command, and pass it the global options as ``common``.

@@ -1,7 +1,5 @@
 """What commands say in a home whose run is trained by the user's own program, through ``gossamer.Swarm``."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from gossamer.node.home.folder import Home

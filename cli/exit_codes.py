@@ -4,8 +4,6 @@ Errors are looked up by class name. This avoids importing torch or libp2p just t
 error reported over the control socket the same code as one raised locally.
 """
 
-from __future__ import annotations
-
 import enum
 
 from gossamer.common.errors import GossamerError

@@ -3,8 +3,6 @@
 Startup must stay fast, so commands import torch, libp2p and trio only when they need them.
 """
 
-from __future__ import annotations
-
 import copy
 import io
 import os

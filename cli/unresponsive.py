@@ -1,13 +1,10 @@
 """Handle a node that does not respond: wait if it is starting, or report the process that holds the home."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import threading
 import time
 from collections.abc import Callable, Iterator
-from typing import TypeVar
 
 from msgspec.structs import replace
 
@@ -19,14 +16,13 @@ from gossamer.node.home.folder import Home
 from gossamer.node.home.startup_marker import read_startup_marker
 from gossamer.node.status import EMPTY_STATUS, NodeStatus
 
-T = TypeVar("T")
 START_WAIT_S = 1800.0
 """Long, because the first node of a run opens its control socket only after downloading the model."""
 POLL_S = 0.25
 WAITING = "waiting for the node to start"
 
 
-def retry_while_starting(common: CommandContext, request: Callable[[], T]) -> T:
+def retry_while_starting[T](common: CommandContext, request: Callable[[], T]) -> T:
     """Return the result of ``request``, retrying while this home's node is still starting."""
     pause = threading.Event()
     with contextlib.ExitStack() as stack:

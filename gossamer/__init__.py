@@ -3,8 +3,6 @@
 ``gossamer.Swarm`` makes any PyTorch training loop a member of a swarm. Importing this package does not import torch.
 """
 
-from __future__ import annotations
-
 import os
 
 # In a checkout, cli, node and the other subpackages are next to this folder. It holds symbolic links to them for type

@@ -1,7 +1,5 @@
 """The callback for PyTorch Lightning. Its docstring is the API reference."""
 
-from __future__ import annotations
-
 import math
 import warnings
 from collections.abc import Mapping

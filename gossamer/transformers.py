@@ -1,7 +1,5 @@
 """The callback for the Trainer of transformers. Its docstring is the API reference."""
 
-from __future__ import annotations
-
 import inspect
 import math
 from collections.abc import Callable

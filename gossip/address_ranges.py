@@ -4,8 +4,6 @@ An operator can cheaply obtain many addresses in one range, so the Sybil and ecl
 instead of addresses. ``p2p.eviction`` defines the range of an IP address.
 """
 
-from __future__ import annotations
-
 import functools
 import ipaddress
 from collections.abc import Iterable, Sequence

@@ -1,7 +1,5 @@
 """The storage interface, implemented by ``node.home.disk`` and the simulator. Callers must verify content by hash."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from typing import Protocol
 

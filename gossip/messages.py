@@ -4,8 +4,6 @@ The bounds in a message's annotations are enforced during decoding. Signatures, 
 checked by the code that handles the message.
 """
 
-from __future__ import annotations
-
 from typing import Annotated
 
 from msgspec import Meta

@@ -1,7 +1,5 @@
 """A repeatable event that wakes tasks when shared state changes."""
 
-from __future__ import annotations
-
 import trio
 
 

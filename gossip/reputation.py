@@ -6,8 +6,6 @@ a slow link or during a restart are cheap. While the node is paused, all peers a
 penalized.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass, field

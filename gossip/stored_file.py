@@ -1,10 +1,8 @@
 """Small state files that hold one value each, and the envelopes in which they are stored."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import Any, Generic, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 import msgspec
 import structlog
@@ -15,7 +13,6 @@ from gossamer.common import cbor
 from gossamer.common.errors import MalformedMessage
 from gossamer.gossip.disk import Disk
 
-T = TypeVar("T")
 DIGEST_BYTES = 32
 
 log = structlog.get_logger()
@@ -28,7 +25,7 @@ class Envelope(NamedTuple):
 
 
 @dataclass(frozen=True)
-class StoredFile(Generic[T]):
+class StoredFile[T]:
     path: str
     kind: type[T]
     envelope: Envelope

@@ -5,13 +5,11 @@ A results file has one ``Header`` and then, for each seed, its ``Sample`` and ``
 than memory, so they are read line by line.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator
 from importlib.metadata import version
 from pathlib import Path
-from typing import Any, Literal, TypeAlias
+from typing import Any, Literal
 
 import msgspec
 
@@ -138,7 +136,7 @@ class SeedResult(_Line, frozen=True, kw_only=True, tag="seed"):
     """Metrics by name. ``[[expect]]`` bounds them, and the final table shows them."""
 
 
-ResultLine: TypeAlias = Header | Sample | Event | SeedResult
+type ResultLine = Header | Sample | Event | SeedResult
 
 
 class ResultsError(GossamerError):

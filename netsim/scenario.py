@@ -5,9 +5,7 @@ which is sampled per machine, pair or seed. It is typed as a length-bounded sequ
 crashes on a union of a number and a fixed-length tuple.
 """
 
-from __future__ import annotations
-
-from typing import Annotated, Literal, TypeAlias
+from typing import Annotated, Literal
 
 import msgspec
 from msgspec import Meta
@@ -26,14 +24,12 @@ WEIGHT_COPIES = 32
 """How many copies of the weights fit on a default disk, for merge inputs, results and checkpoints."""
 
 Amount = Annotated[float, Meta(ge=0, le=1e15)]
-Range: TypeAlias = Amount | Annotated[tuple[Amount, ...], Meta(min_length=2, max_length=2)]
+type Range = Amount | Annotated[tuple[Amount, ...], Meta(min_length=2, max_length=2)]
 Share = Annotated[float, Meta(ge=0, le=1)]
-Setting: TypeAlias = bool | int | float | str | list[bool | int | float | str]
+type Setting = bool | int | float | str | list[bool | int | float | str]
 Seconds = Annotated[float, Meta(ge=0, le=1e7)]
-ShiftEnd: TypeAlias = Literal["leave", "sleep", "kill", "power-cut"]
-Machines: TypeAlias = (
-    Annotated[int, Meta(ge=0, lt=NODES_MAX)] | Annotated[str, Meta(pattern=r"^(all|founder)\Z")]
-)
+type ShiftEnd = Literal["leave", "sleep", "kill", "power-cut"]
+type Machines = Annotated[int, Meta(ge=0, lt=NODES_MAX)] | Annotated[str, Meta(pattern=r"^(all|founder)\Z")]
 
 
 class _Section(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
@@ -256,7 +252,7 @@ class Finish(_Fault, frozen=True, kw_only=True, tag="finish"):
     in_s: Range = 0.0
 
 
-Fault: TypeAlias = (
+type Fault = (
     Kill
     | KillTrainer
     | PowerCut

@@ -4,19 +4,16 @@ Production uses two threads. The simulator runs calls inline, because its clock 
 fire every timeout while one works.
 """
 
-from __future__ import annotations
-
 import contextvars
 import queue
 import sys
 import threading
 from collections.abc import Callable
-from typing import Literal, Protocol, TypeVar
+from typing import Literal, Protocol
 
 import outcome
 import trio
 
-T = TypeVar("T")
 Worker = Literal["train", "side"]
 """``train`` is the only one that changes the live weights. ``side`` encodes, mixes, hashes and sums."""
 
@@ -29,7 +26,7 @@ operation, and by default would wait 5 ms each time the event loop is busy with 
 class Compute(Protocol):
     """Runs pure, synchronous functions. Calls on the same worker run one at a time, in FIFO order."""
 
-    async def run(self, function: Callable[[], T], *, worker: Worker, cost_s: float) -> T:
+    async def run[T](self, function: Callable[[], T], *, worker: Worker, cost_s: float) -> T:
         """Return ``function()``. ``cost_s`` is the virtual time that the simulator charges; production ignores it."""
 
 
@@ -46,7 +43,7 @@ class ThreadCompute:
             "side": _WorkerThread("side"),
         }
 
-    async def run(self, function: Callable[[], T], *, worker: Worker, cost_s: float) -> T:
+    async def run[T](self, function: Callable[[], T], *, worker: Worker, cost_s: float) -> T:
         """Run ``function`` on the worker's thread. Cancellation waits for it, so weights are never half written."""
         return await self._workers[worker].run(function)
 
@@ -57,7 +54,7 @@ class _WorkerThread:
         self._lock = trio.Lock()
         self._thread = threading.Thread(target=self._work, name=name, daemon=True)
 
-    async def run(self, function: Callable[[], T]) -> T:
+    async def run[T](self, function: Callable[[], T]) -> T:
         """Return ``function()`` or raise its exception. Cancellable only while the call is queued."""
         await trio.lowlevel.checkpoint_if_cancelled()
         try:
@@ -70,7 +67,7 @@ class _WorkerThread:
         finally:
             self._lock.release()
 
-    async def _submit(self, function: Callable[[], T]) -> T:
+    async def _submit[T](self, function: Callable[[], T]) -> T:
         if self._thread.ident is None:
             self._thread.start()
         task, token = trio.lowlevel.current_task(), trio.lowlevel.current_trio_token()

@@ -1,7 +1,5 @@
 """The virtual time that the simulator charges for computation. Ignored in production."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 VALUES_PER_S = 200e6

@@ -1,7 +1,5 @@
 """Describes a run's data in one line, from its spec alone. The result may hold a stranger's text, so escape it."""
 
-from __future__ import annotations
-
 from gossamer.common.formatting import format_bytes
 from gossamer.training.data.loading.kinds import WANTED
 from gossamer.training.spec.models import MlpSpec

@@ -1,7 +1,5 @@
 """Builds a node in the mode that its run spec selects, for both the daemon and the simulator."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from typing import cast

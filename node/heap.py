@@ -4,8 +4,6 @@ Steps, merges and connections allocate and free thousands of vectors and message
 each takes longer than the arithmetic. This module must not import torch, which reads its settings on import.
 """
 
-from __future__ import annotations
-
 import ctypes
 import os
 import sys

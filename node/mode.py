@@ -4,8 +4,6 @@ A mode decides how members share what they learn: ``node.weights.mode`` merges w
 ``node.one_byte.mode`` broadcasts probes. The node and the daemon use a mode only through this interface.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Protocol
 

@@ -11,11 +11,9 @@ Invariants:
 * A graceful stop sends a goodbye and checkpoints the last step, and each of its stages has a timeout.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
-from typing import Generic, TypeVar
+from typing import Final
 
 import trio
 from msgspec import UNSET
@@ -68,10 +66,8 @@ STALL_S, STALL_STEPS = 600.0, 20.0
 HEARTBEAT_LOSS_MAX = 1e9
 """The highest loss that a heartbeat can carry. Peers treat a higher or negative value as hostile."""
 
-M = TypeVar("M", bound=Mode, covariant=True)
 
-
-class Node(Generic[M]):
+class Node[M: Mode]:
     """One member of one run. ``node.factory`` builds it."""
 
     def __init__(
@@ -150,7 +146,7 @@ class Node(Generic[M]):
         """When the last step ended."""
         self._speeds = SwarmSpeeds(spec.train.steps)
         self._smoother = SpeedSmoother()
-        self.mode = build_mode(self)
+        self.mode: Final = build_mode(self)
 
     @property
     def step(self) -> int:

@@ -1,7 +1,5 @@
 """The base class of control-socket requests."""
 
-from __future__ import annotations
-
 import msgspec
 
 

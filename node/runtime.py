@@ -1,7 +1,5 @@
 """A node's injected dependencies and its options. They let production and the simulator run the same node."""
 
-from __future__ import annotations
-
 import random
 import time
 from collections.abc import Callable, Collection, Sequence

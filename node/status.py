@@ -1,7 +1,5 @@
 """NodeStatus: an immutable snapshot of a node, shared by ``status``, ``--json``, the live views and tests."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from enum import StrEnum
 from typing import Literal

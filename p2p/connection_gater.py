@@ -1,7 +1,5 @@
 """The allow-list, and counts of refused connections. Any stranger can trigger a refusal, so logging is throttled."""
 
-from __future__ import annotations
-
 import logging
 import math
 from collections import Counter

@@ -1,7 +1,5 @@
 """Evict connections from the most crowded IP range: peer ids are free, but addresses in many ranges are not."""
 
-from __future__ import annotations
-
 import functools
 import ipaddress
 from collections import Counter

@@ -10,13 +10,11 @@ A stream is *long* once it has sent a full frame's worth of bytes. A sink sends 
 heartbeats and requests do not wait behind blobs.
 """
 
-from __future__ import annotations
-
 import contextlib
 import operator
 from collections import deque
 from collections.abc import Callable, Iterator
-from typing import Protocol, TypeVar
+from typing import Protocol
 
 import trio
 
@@ -38,13 +36,11 @@ window update every few seconds, while an exchange smaller than one step needs n
 """
 
 
-Stream_contra = TypeVar("Stream_contra", contravariant=True)
-
 DATA_FRAMES_QUEUED = 8
 """Maximum number of data frames queued in a sink, for short and for long streams each. Further senders wait."""
 
 
-class FrameSink(Protocol[Stream_contra]):
+class FrameSink[S](Protocol):
     """The destination of a stream's frames. Only ``wait_sendable`` blocks, and only credit may overtake its stream."""
 
     def sendable(self, *, long: bool) -> bool:
@@ -53,19 +49,19 @@ class FrameSink(Protocol[Stream_contra]):
     async def wait_sendable(self, *, long: bool) -> None:
         """Wait until another data frame may be queued. The caller must queue it before its next checkpoint."""
 
-    def send_data(self, stream: Stream_contra, payload: memoryview) -> None:
+    def send_data(self, stream: S, payload: memoryview) -> None:
         """Queue a data frame after ``wait_sendable``. The sink must copy ``payload``, which the caller may reuse."""
 
-    def send_credit(self, stream: Stream_contra, count: int) -> None:
+    def send_credit(self, stream: S, count: int) -> None:
         """Grant the peer ``count`` more bytes of credit."""
 
-    def send_eof(self, stream: Stream_contra) -> None:
+    def send_eof(self, stream: S) -> None:
         """Signal to the peer that no more bytes follow."""
 
-    def send_reset(self, stream: Stream_contra) -> None:
+    def send_reset(self, stream: S) -> None:
         """Signal to the peer that the stream is aborted in both directions."""
 
-    def forget(self, stream: Stream_contra) -> None:
+    def forget(self, stream: S) -> None:
         """Stop delivering frames to the stream."""
 
 

@@ -1,7 +1,5 @@
 """The set of connected peers and subscriptions to its changes. Both transports use it, so their events match."""
 
-from __future__ import annotations
-
 import trio
 
 from gossamer.p2p.transport import PeerDown, PeerEvent, PeerId, PeerUp

@@ -25,8 +25,6 @@ It is implemented by ``p2p.libp2p.transport`` (real sockets) and ``netsim.world.
   broke can still be read.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import NewType, Protocol

@@ -4,8 +4,6 @@ The kernels are optional: if they cannot be compiled, the wheel is built without
 so a wheel depends on the platform but not on the version of Python.
 """
 
-from __future__ import annotations
-
 import base64
 import hashlib
 import shutil

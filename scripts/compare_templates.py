@@ -16,8 +16,6 @@ The exit code is 1 if a difference has none of the explanations in ``explain``.
 
 # ruff: noqa: T201
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import copy

@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # Run the kernels of the Linux wheels in dist/ on emulated CPUs, and compare their digests with this machine's.
-# Needs Debian on x86-64. See `make test-cpus`.
+# Needs Debian on x86-64, and micromamba. See `make test-cpus`.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 python=$("${PYTHON:-python3}" -c 'import sys; print(sys.executable)')
@@ -15,7 +15,9 @@ mkdir -p $work
 if [ ! -d $arm ]; then # Python for ARM is only unpacked, which needs no root.
     rm -rf $arm.partial
     mmdebstrap --quiet --mode=chrootless --variant=extract --skip=check/qemu --architectures=arm64 \
-        --include=python3.11 bookworm $arm.partial
+        --include=libc6 bookworm $arm.partial
+    micromamba create --quiet --yes --prefix "$PWD/$arm.partial/python" --platform linux-aarch64 \
+        --channel conda-forge "python=$(cat .python-version)"
     mv $arm.partial $arm
 fi
 for machine in x86_64 aarch64; do
@@ -27,7 +29,7 @@ digests() { # arguments: the wheel's machine, then the command that starts Pytho
     PYTHONPATH=$work/$1 "${@:2}" -S scripts/kernel_digests.py
 }
 digests x86_64 "$python" | tee $work/expected
-digests aarch64 qemu-aarch64 -L $arm $arm/usr/bin/python3.11 | diff $work/expected -
+digests aarch64 qemu-aarch64 -L $arm $arm/python/bin/python3 | diff $work/expected -
 digests x86_64 qemu-x86_64 -cpu max,-avx512f "$python" | diff $work/expected -
 digests x86_64 qemu-x86_64 -cpu Nehalem "$python" | diff $work/expected -
 echo "All digests are equal."

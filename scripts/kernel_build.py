@@ -4,8 +4,6 @@ zig is on PyPI and cross-compiles without an SDK. It builds the wheels, and the 
 on a machine without a compiler.
 """
 
-from __future__ import annotations
-
 import os
 import platform
 import shlex

@@ -1,7 +1,5 @@
 """MkDocs hooks that add the pages in the repository's root to the site."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from mkdocs.config.defaults import MkDocsConfig

@@ -9,24 +9,22 @@ refuse() { # arguments: the error, the fix on macOS, the fix elsewhere
     exit 1
 }
 
-another="brew install python@3.13 && make PYTHON=python3.13 ..."
+another="brew install python@3.14 && make PYTHON=python3.14 ..."
+from_uv="uv python install 3.14 && make PYTHON=python3.14 ...    (uv: https://docs.astral.sh/uv/)"
 if ! command -v "$python" >/dev/null; then
-    refuse "$python was not found; gossamer needs Python 3.11 or newer" "$another" "sudo apt-get install python3 python3-venv"
+    refuse "$python was not found; gossamer needs Python 3.14 or newer" "$another" "$from_uv"
 fi
 version=$("$python" -c 'import sys; print("%d.%d" % sys.version_info[:2])')
-if ! "$python" -c 'import sys; sys.exit(sys.version_info < (3, 11))'; then
-    refuse "$python is Python $version; gossamer needs 3.11 or newer" "$another" \
-        "sudo apt-get install python3.11 python3.11-venv && make PYTHON=python3.11 ..."
+if ! "$python" -c 'import sys; sys.exit(sys.version_info < (3, 14))'; then
+    refuse "$python is Python $version; gossamer needs 3.14 or newer" "$another" "$from_uv"
 fi
 
 missing=()
 "$python" -c 'import ensurepip, venv' 2>/dev/null || missing+=("python$version-venv")
-# miniupnpc has wheels for Python 3.11 to 3.13.
-if "$python" -c 'import sys; sys.exit(sys.version_info < (3, 14))'; then
-    include=$("$python" -c 'import sysconfig; print(sysconfig.get_path("include"))')
-    [ -f "$include/Python.h" ] || missing+=("python$version-dev")
-    command -v "${CC:-cc}" >/dev/null || missing+=(build-essential)
-fi
+# miniupnpc has to be compiled.
+include=$("$python" -c 'import sysconfig; print(sysconfig.get_path("include"))')
+[ -f "$include/Python.h" ] || missing+=("python$version-dev")
+command -v "${CC:-cc}" >/dev/null || missing+=(build-essential)
 if [ ${#missing[@]} -gt 0 ]; then
     refuse "installing gossamer for Python $version needs these missing packages: ${missing[*]}" "$another" \
         "sudo apt-get install ${missing[*]}"

@@ -1,19 +1,15 @@
-"""Print pip requirements that install without a compiler, including those of the extras given as arguments.
+"""Print the project's requirements for pip, including those of the extras given as arguments.
 
-py-libp2p 0.8.1 pins fastecdsa 2.3.2, which has no wheel and needs a C compiler and the Python and GMP headers.
-Later versions have wheels. With them, py-libp2p works except for reading and writing ECDSA keys, and nodes use
-only Ed25519. pip cannot override a requirement, so install the dependencies first, and then libp2p and
-gossamer without theirs:
+py-libp2p requires packages that do not build, and that Gossamer does not use (p2p/libp2p/unused_packages.py). pip
+cannot leave out a requirement, so install the dependencies first, and then libp2p and gossamer without theirs:
 
     python scripts/requirements.py huggingface > requirements.txt
     pip install -r requirements.txt
     pip install --no-deps libp2p==0.8.1 .
 
-In a checkout, uv reads an override from pyproject.toml, so ``uv pip install .`` is enough. Elsewhere the override goes
+In a checkout, uv reads the exceptions from pyproject.toml, so ``uv pip install .`` is enough. Elsewhere they go
 on the command line (docs/INSTALL.md).
 """
-
-from __future__ import annotations
 
 import sys
 import tomllib
@@ -25,12 +21,10 @@ LIBP2P_REQUIREMENTS = (
     "anyio>=4",
     "base58",
     "cbor2",
-    "coincurve==21.0.0",
-    "fastecdsa==4.0.0; sys_platform != 'win32'",
     "grpcio>=1.41",
     "httpx>=0.25",
     "lru-dict>=1.1.6",
-    "miniupnpc<3",
+    "miniupnpc<3; sys_platform != 'win32'",
     "multiaddr>=0.2",
     "mypy-protobuf>=3",
     "noiseprotocol>=0.3",
@@ -50,7 +44,7 @@ LIBP2P_REQUIREMENTS = (
     "types-requests",
     "zeroconf<0.151",
 )
-"""The requirements of libp2p 0.8.1, with a newer fastecdsa."""
+"""The requirements of libp2p 0.8.1, without the unused ones that do not build."""
 
 
 def requirements(extras: list[str]) -> Iterator[str]:

@@ -1,13 +1,9 @@
 """Minimal stand-ins for product objects, used to test rare error paths."""
 
-from __future__ import annotations
-
-from typing import Any, TypeVar
-
-T = TypeVar("T")
+from typing import Any
 
 
-def bare_instance(kind: type[T], **attributes: object) -> T:
+def bare_instance[T](kind: type[T], **attributes: object) -> T:
     """Return an instance of ``kind`` that has only ``attributes``, without calling ``__init__``."""
     instance = kind.__new__(kind)
     for name, value in attributes.items():

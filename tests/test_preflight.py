@@ -1,7 +1,5 @@
 """The preflight script prints a platform-specific fix if Python is too old."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 from pathlib import Path
@@ -12,12 +10,12 @@ SCRIPT = Path(__file__).parents[1] / "scripts" / "preflight.sh"
 
 
 @pytest.mark.parametrize(
-    ("system", "fix"), [("Linux", "sudo apt-get install python3.11"), ("Darwin", "brew install python@3.13")]
+    ("system", "fix"), [("Linux", "uv python install 3.14"), ("Darwin", "brew install python@3.14")]
 )
 def test_old_python_is_reported_with_an_install_command(tmp_path: Path, system: str, fix: str) -> None:
     for name, program in (
         ("uname", f"echo {system}"),
-        ("old-python", 'case "$2" in *print*) echo 3.9;; *) exit 1;; esac'),
+        ("old-python", 'case "$2" in *print*) echo 3.13;; *) exit 1;; esac'),
     ):
         (tmp_path / name).write_text(f"#!/bin/sh\n{program}\n")
         (tmp_path / name).chmod(0o755)
@@ -29,6 +27,6 @@ def test_old_python_is_reported_with_an_install_command(tmp_path: Path, system: 
         check=False,
     )
     assert result.returncode == 1
-    assert "old-python is Python 3.9" in result.stderr
-    assert "3.11 or newer" in result.stderr
+    assert "old-python is Python 3.13" in result.stderr
+    assert "3.14 or newer" in result.stderr
     assert f"fix:   {fix}" in result.stderr

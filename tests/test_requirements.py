@@ -1,6 +1,4 @@
-"""The declared dependencies cover every import, exclude broken versions, and install without a compiler."""
-
-from __future__ import annotations
+"""The declared dependencies cover every import, exclude broken versions, and install as documented."""
 
 import ast
 import importlib.metadata
@@ -18,6 +16,7 @@ from tests.sources import PYPROJECT, ROOT, source_files
 
 PROJECT = PYPROJECT["project"]
 EXTRAS = PROJECT["optional-dependencies"]
+EXCLUDED = PYPROJECT["tool"]["uv"]["exclude-dependencies"]
 
 
 def parse_requirements(*lists: list[str]) -> dict[str, Requirement]:
@@ -83,9 +82,11 @@ def test_script_covers_the_dependencies_of_libp2p() -> None:
     for line in importlib.metadata.requires("libp2p") or []:
         requirement = Requirement(line)
         name = canonicalize_name(requirement.name)
-        if requirement.marker is None or requirement.marker.evaluate({"extra": ""}):
+        if name in EXCLUDED:
+            assert name not in printed
+        elif requirement.marker is None or requirement.marker.evaluate({"extra": ""}):
             assert name in printed
-            exact = name == "fastecdsa" or {str(each) for each in requirement.specifier if "<" in str(each)}
+            exact = {str(each) for each in requirement.specifier if "<" in str(each)}
             assert not exact or any(each.specifier for each in printed[name]), line
 
 
@@ -97,17 +98,12 @@ def test_install_hint_lists_the_huggingface_extra() -> None:
     assert EXTRAS["4bit"] == [BITSANDBYTES]
 
 
-NEWEST_TESTED = {"huggingface_hub": "2.9", "torch": "2.16", "transformers": "5.27"}
-"""By ``make test-newest``, where that is later than the pinned version."""
-
-
 def test_versions_end_at_the_tested_ones() -> None:
     pins = parse_requirements((ROOT / "constraints.txt").read_text().splitlines()[1:])
     for line in PROJECT["dependencies"] + EXTRAS["huggingface"]:
         allowed = Requirement(line)
         tested = Version(str(pins[canonicalize_name(allowed.name)].specifier).removeprefix("=="))
         assert tested in allowed.specifier, line
-        tested = Version(NEWEST_TESTED.get(allowed.name, str(tested)))
         minor_breaks = line in EXTRAS["huggingface"] or tested.major == 0
         untested = f"{tested.major}.{tested.minor + 1}" if minor_breaks else f"{tested.major + 1}"
         assert untested not in allowed.specifier or allowed.name in (
@@ -132,20 +128,19 @@ def test_script_expands_nested_extras() -> None:
 
 def test_the_documented_install_line_matches_the_project() -> None:
     pages = [ROOT / "README.md", ROOT / "docs" / "INSTALL.md"]
-    (line,) = {
-        line for page in pages for line in page.read_text().splitlines() if "| uv tool install" in line
-    }
+    (line,) = {line for page in pages for line in page.read_text().splitlines() if line.startswith("printf ")}
     words = shlex.split(line)
-    assert [f"{words[1]}; sys_platform != 'win32'"] == PYPROJECT["tool"]["uv"]["override-dependencies"]
-    assert words[words.index("--python") + 1].startswith(PROJECT["requires-python"])
+    assert words[1].split(r"\n") == EXCLUDED
+    assert words[words.index("--python") + 1] == (ROOT / ".python-version").read_text().strip()
+    assert f">={words[words.index('--python') + 1]}" == PROJECT["requires-python"]
     assert Requirement(words[-1].replace("URL", "https://example.org/x")).extras == {"huggingface"}
 
 
-def test_the_powershell_command_differs_only_in_the_override_and_triton() -> None:
+def test_the_powershell_command_differs_only_in_the_excluded_packages_and_triton() -> None:
     lines = (ROOT / "docs" / "INSTALL.md").read_text("utf-8").splitlines()
-    (posix,) = (line.partition(" | ")[2] for line in lines if "| uv tool install" in line)
-    (windows,) = (line for line in lines if line.startswith("uv tool install"))
-    assert windows == posix.replace(" --overrides -", "").replace("[huggingface]", "[huggingface,triton]")
+    (posix,) = (line.partition(" | ")[2] for line in lines if line.startswith("printf "))
+    windows = posix.replace("[huggingface]", "[huggingface,triton]")
+    assert f"'coincurve', 'miniupnpc' | {windows}" in lines
 
 
 def test_triton_for_windows_comes_with_one_version_of_torch() -> None:

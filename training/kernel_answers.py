@@ -4,8 +4,6 @@ Members must compute identical bits. A compiler that fuses a multiplication with
 ARM, would break that without any other sign.
 """
 
-from __future__ import annotations
-
 import ctypes
 import hashlib
 import struct
@@ -107,10 +105,10 @@ class _Case:
         self.scales = [(FLOAT * self.blocks)() for _ in range(3)]
         self.codes = [(ctypes.c_uint8 * count)() for _ in range(3)]
         nf2, e3m0 = _byte_levels([0.45, 1.51], 2), _byte_levels([0.0, *(1 / (64 >> n) for n in range(7))], 4)
-        self.levels = [nf2, nf2, e3m0]
+        self.levels: list[ctypes.Array[Any]] = [nf2, nf2, e3m0]
         packed = [
-            Input(None, *map(ctypes.addressof, parts), len(parts[2]) // 256)
-            for parts in zip(self.scales, self.codes, self.levels, strict=True)
+            Input(None, *map(ctypes.addressof, (scales, codes, levels)), len(levels) // 256)
+            for scales, codes, levels in zip(self.scales, self.codes, self.levels, strict=True)
         ]
         self.inputs = (Input * 4)(*packed, Input(ctypes.addressof(self.vectors[0])))
         """NF2, NF2 with ternary blocks, E3M0 and fp32."""

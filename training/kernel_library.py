@@ -4,8 +4,6 @@ The libraries do not use Python's C API, so one build serves every version of Py
 standard library.
 """
 
-from __future__ import annotations
-
 import ctypes
 import sys
 from pathlib import Path

@@ -8,8 +8,6 @@ A plain C library is 80 KB and loads instantly. Numba is equally fast but costs 
 process, and a torch extension needs a minute to recompile for each torch version.
 """
 
-from __future__ import annotations
-
 import ctypes
 import logging
 from collections.abc import Iterator, Sequence

@@ -7,8 +7,6 @@ remaining tensors are assigned, largest first, to the currently smallest fragmen
 frozen tensors are omitted. The buffers of a user's model form a last fragment of their own.
 """
 
-from __future__ import annotations
-
 import math
 import re
 from collections.abc import Iterable, Iterator, Sequence

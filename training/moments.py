@@ -3,8 +3,6 @@
 The last digits depend on the CPU, so nothing that must be bit-identical across members may be derived from them.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """Tensors backed by the buffer pool of ``common.buffers``."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import torch

@@ -1,7 +1,5 @@
 """The header of a safetensors file, for code that reads or writes a file in parts, which the library cannot do."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Mapping
 from typing import Annotated, Any

@@ -5,8 +5,6 @@ TOML under the key ``spec``. ``read_safetensors`` is the only reader of safetens
 untrusted input and cannot execute code.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator, Mapping
 from typing import Literal

@@ -26,7 +26,10 @@ jobs:
           persist-credentials: false
       - uses: actions/setup-python@v6
         with:
-          python-version: "3.11"
+          python-version-file: .python-version
+      - uses: actions/setup-node@v6
+        with:
+          node-version: 26
       - uses: mamba-org/setup-micromamba@v2
       - name: Run all tests, as root for the network namespaces
         run: sudo --preserve-env=PIP_EXTRA_INDEX_URL env "PATH=$PATH" "PYTHON=$(command -v python)" .ci/run
@@ -51,7 +54,7 @@ jobs:
           persist-credentials: false
       - uses: actions/setup-python@v6
         with:
-          python-version: "3.11"
+          python-version-file: .python-version
       - name: Install
         run: |
           python -m pip install --upgrade -c constraints.txt pip

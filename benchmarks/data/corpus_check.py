@@ -5,8 +5,6 @@
 The corpus has 20,000 texts in a script of two bytes per letter. Each measurement has its own process, on Linux.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import multiprocessing

@@ -5,8 +5,6 @@
 The model is tiny, so the time is that of imports, planning and data. Time and memory include all child processes.
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import json

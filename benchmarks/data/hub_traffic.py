@@ -5,8 +5,6 @@
 The sizes are assumed, and footers, lookahead and validation files are not counted.
 """
 
-from __future__ import annotations
-
 import statistics
 from dataclasses import replace
 from functools import cache

@@ -7,8 +7,6 @@ does: once to choose the held-out data, and once to feed the tokenizer. The case
 prompts and completions, with a small BPE tokenizer. Each measurement runs in a process of its own, on Linux.
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import csv

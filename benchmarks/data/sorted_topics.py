@@ -7,8 +7,6 @@ that it does not see. One tiny GPT reads about 1% of the data. The case ``shuffl
 at random. ``streamed`` reads the files as from the hub, and ``compressed`` does so with gzip, which hides their lines.
 """
 
-from __future__ import annotations
-
 import argparse
 import gzip
 import json

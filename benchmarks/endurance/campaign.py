@@ -13,8 +13,6 @@ whose process was killed, is run again the next time. The exit code is 1 if a se
 steps have reached the models. For each failed seed, the command to replay it is printed.
 """
 
-from __future__ import annotations
-
 import argparse
 import math
 import os

@@ -11,8 +11,6 @@ rest have merged without them.
 The exit code is 1 if a target is missed. A node that does not rejoin the merges ends the run with an error.
 """
 
-from __future__ import annotations
-
 import argparse
 import random
 import subprocess

@@ -6,8 +6,6 @@ The second node joins with an invite after the first merge, and both stop after 
 Steps have only a few tokens. The default model needs 12 GB of RAM and 15 CPU minutes. TMPDIR must be on a disk.
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import json

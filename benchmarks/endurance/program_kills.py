@@ -8,8 +8,6 @@ the member must contribute again. The other member's loop must never pause, and 
 the victim. Both must end with one hash.
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import json
@@ -23,14 +21,12 @@ import tempfile
 import time
 from collections.abc import Callable
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 from gossamer.common.errors import GossamerError
 from gossamer.node.daemon.control.socket import call
 from gossamer.node.home.folder import Home
 from gossamer.node.status import NodeStatus
-
-T = TypeVar("T")
 
 STEP_S = 0.02
 WAIT_S = 150.0
@@ -115,7 +111,7 @@ class Member:
         }
 
 
-def wait_for(what: str, result: Callable[[], T]) -> T:
+def wait_for[T](what: str, result: Callable[[], T]) -> T:
     deadline_s = time.perf_counter() + WAIT_S
     while time.perf_counter() < deadline_s:
         with contextlib.suppress(GossamerError):

@@ -11,8 +11,6 @@ After a warm-up of a fifth of the time, it also measures the observers' memory, 
 sample is a line in ``FOLDER/soak.jsonl``. The exit code is 1 if a target is missed.
 """
 
-from __future__ import annotations
-
 import argparse
 import itertools
 import os

@@ -8,8 +8,6 @@ measured, so the result leaves out the best merges, for which the budget has a s
 TMPDIR must be on a disk.
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import os

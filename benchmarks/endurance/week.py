@@ -10,8 +10,6 @@ Shifts are short, because CPU time grows with the time that nodes run. ``--set s
 the whole day and makes them 2 to 7 hours long.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import shlex

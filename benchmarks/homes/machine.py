@@ -1,7 +1,5 @@
 """One user's machine in ``benchmarks.homes.walkthrough``: a host, a home directory and its terminals."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import shlex

@@ -1,7 +1,5 @@
 """The commands shown in the README, parsed from it so that ``benchmarks.homes.walkthrough`` cannot drift."""
 
-from __future__ import annotations
-
 import re
 import shlex
 from dataclasses import dataclass

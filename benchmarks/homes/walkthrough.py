@@ -14,8 +14,6 @@ Needs root, iproute2, nftables and miniupnpd, and the Hugging Face hub the first
 unless every run meets the targets. The logs of a failed run are kept.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import random

@@ -3,8 +3,6 @@
 Usage: ``python -m benchmarks.memory.cards``
 """
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

@@ -5,8 +5,6 @@ Each model is traced at full size, with the plans that it gets on several cards.
 Usage: ``python -m benchmarks.memory.estimates [--continued-pretraining]``
 """
 
-from __future__ import annotations
-
 import argparse
 import sys
 from dataclasses import replace

@@ -4,8 +4,6 @@ Every tensor counts from its creation until it is freed, as it would on a device
 and the rounding of an allocator, are not seen. The kernels and the autocast rules are those of the CPU.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import weakref

@@ -1,7 +1,5 @@
 """The dimensions of some published models, as configs from which transformers builds them."""
 
-from __future__ import annotations
-
 import json
 import math
 from collections import Counter

@@ -3,8 +3,6 @@
 It gets its own virtual environment on first use. It does not encrypt its traffic, and needs a central lighthouse.
 """
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

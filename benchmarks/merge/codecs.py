@@ -1,7 +1,5 @@
 """Measures codec throughput for a 16 MB tensor, in GB of fp32 per second on one core."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 

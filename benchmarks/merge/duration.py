@@ -16,8 +16,6 @@ With ``--rivals``, torchft averages the same number of values in turn, from an e
 CPU time and memory include a node's child processes.
 """
 
-from __future__ import annotations
-
 import argparse
 import math
 import os
@@ -28,7 +26,6 @@ from collections.abc import AsyncIterator, Callable, Iterator, Sequence
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
 from pathlib import Path
-from typing import TypeVar
 
 import msgspec
 import trio
@@ -46,8 +43,6 @@ from gossamer.training.spec.models import GptSpec
 from gossamer.training.spec.pretraining import pretraining_outer
 from gossamer.training.spec.run_spec import RunSpec, spec_as_toml
 from gossamer.training.spec.sections import NesterovSpec
-
-Node = TypeVar("Node", bound=NodeProcess)
 
 PAUSE_S = 0.6
 """Time between merges, per node and per ten million values. It lets all work after a merge finish."""
@@ -137,7 +132,9 @@ def spec_of(
 
 
 @asynccontextmanager
-async def swarm_of(spec: RunSpec, nodes: int, kind: type[Node]) -> AsyncIterator[list[Node]]:
+async def swarm_of[Node: NodeProcess](
+    spec: RunSpec, nodes: int, kind: type[Node]
+) -> AsyncIterator[list[Node]]:
     """Run ``nodes`` nodes with ``spec``, each in its own process."""
     with tempfile.TemporaryDirectory() as folder:
         spec_file = Path(folder) / "run.toml"

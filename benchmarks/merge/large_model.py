@@ -7,8 +7,6 @@ Inner steps are simulated, as in ``benchmarks.merge.duration``. The weights are 
 the optimizer state are not, as if they were on a GPU.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import statistics

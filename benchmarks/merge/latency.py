@@ -4,8 +4,6 @@ Production nodes with the quadratic learner merge back to back on home connectio
 figures do not depend on this machine. Run ``python -m benchmarks.merge.latency``.
 """
 
-from __future__ import annotations
-
 import argparse
 import random
 import statistics

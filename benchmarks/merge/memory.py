@@ -6,8 +6,6 @@ Two ordinary nodes complete a short run on the CPU and merge as the default run 
 same steps with only the trainer. The optimizer is AdamW, because a Muon step of a large model takes a minute on a CPU.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import subprocess

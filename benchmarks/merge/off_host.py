@@ -1,7 +1,5 @@
 """Keeps a stub trainer's gradient and optimizer state out of host memory, as if they were on a GPU."""
 
-from __future__ import annotations
-
 import mmap
 import os
 from typing import Any

@@ -1,7 +1,5 @@
 """Measures the CPU time and memory of a node together with its child processes. Needs Linux."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass

@@ -7,8 +7,6 @@ a private run and as a public one, in turn. Loopback makes a merge CPU-bound, wh
 The exit code is 1 if a private run's median takes more than 15% longer.
 """
 
-from __future__ import annotations
-
 import argparse
 import statistics
 import sys

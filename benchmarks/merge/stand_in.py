@@ -1,7 +1,5 @@
 """The small learner that stands in for a real model in simulated benchmarks."""
 
-from __future__ import annotations
-
 from functools import cache
 
 import numpy as np

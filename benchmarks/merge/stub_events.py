@@ -1,7 +1,5 @@
 """The events that a stub node and its trainer write to the node's log, as JSON lines."""
 
-from __future__ import annotations
-
 import os
 import re
 import sys

@@ -6,8 +6,6 @@ It takes the same arguments as ``gossamer``. Training pauses, merge calls and ad
 (``benchmarks.merge.stub_events``).
 """
 
-from __future__ import annotations
-
 import sys
 import time
 from typing import Any

@@ -4,8 +4,6 @@ Each step sleeps for as long as a GPU might take. Once between merges, a step ad
 that there is something to merge.
 """
 
-from __future__ import annotations
-
 import os
 import time
 from collections.abc import Callable

@@ -3,8 +3,6 @@
 It uses blocking calls, with no event loop, framing, flow control or copies.
 """
 
-from __future__ import annotations
-
 import socket
 from time import perf_counter
 

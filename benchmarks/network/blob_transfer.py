@@ -3,8 +3,6 @@
 Run as a module, this is the sender: it serves the same data by each method and prints its addresses.
 """
 
-from __future__ import annotations
-
 import gc
 import json
 import os

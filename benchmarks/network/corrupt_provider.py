@@ -1,7 +1,5 @@
 """Runs ``gossamer`` with a blob server that corrupts everything it serves after SIGUSR1, for the joining benchmark."""
 
-from __future__ import annotations
-
 import signal
 from typing import Any, cast
 

@@ -9,8 +9,6 @@ are three cases: all providers healthy, one killed mid-transfer, and one serving
 Needs root for network namespaces. Usage: python -m benchmarks.network.joining
 """
 
-from __future__ import annotations
-
 import contextlib
 import signal
 import sys

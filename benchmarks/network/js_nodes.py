@@ -1,7 +1,5 @@
 """Starts and queries js-libp2p DHT nodes through libp2p_nodes/table.mjs."""
 
-from __future__ import annotations
-
 import subprocess
 from collections.abc import Sequence
 from pathlib import Path
@@ -10,12 +8,12 @@ from typing import Any
 import msgspec
 
 FOLDER = Path(__file__).parents[1] / "libp2p_nodes"
-NODE = FOLDER / "node_modules" / ".bin" / "node"
+LIBRARY = FOLDER / "node_modules" / "libp2p"
 
 
 def install() -> None:
     """Install the npm packages if they are missing."""
-    if not NODE.exists():
+    if not LIBRARY.exists():
         subprocess.run(["npm", "install", "--no-audit", "--no-fund"], cwd=FOLDER, check=True)
 
 
@@ -23,7 +21,7 @@ class JsNodes:
     """``count`` nodes in one process, listening on the IP address ``host``. ``within`` is a command prefix."""
 
     def __init__(self, host: str, count: int, *, within: Sequence[str] = ()) -> None:
-        self._command = [*within, str(NODE), "table.mjs", host, str(count)]
+        self._command = [*within, "node", "table.mjs", host, str(count)]
         self._process: subprocess.Popen[str] | None = None
         self.addresses: list[str] = []
 

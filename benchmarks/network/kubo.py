@@ -4,8 +4,6 @@ The nodes serve the DHT and relay with kubo's default limits: two minutes and 12
 other. conda-forge has the program, ``ipfs``, in its package ``kubo``.
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import json

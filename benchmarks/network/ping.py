@@ -5,8 +5,6 @@
 ``serve`` echoes datagrams and discards uploads. ``ping`` prints the start and the duration of each round trip.
 """
 
-from __future__ import annotations
-
 import socket
 import struct
 import sys

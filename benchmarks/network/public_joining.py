@@ -10,8 +10,6 @@ Needs root for network namespaces, nftables, and access to the npm registry on f
 Usage: python -m benchmarks.network.public_joining [--killed] [--tries 20]
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import os

@@ -6,8 +6,6 @@ intervals. Needs root, nftables and kubo, and almost no CPU.
 Usage: python -m benchmarks.network.public_lifetime [--minutes 40] [--every 4] [--hidden] [--ipfs PATH]
 """
 
-from __future__ import annotations
-
 import argparse
 import subprocess
 import sys

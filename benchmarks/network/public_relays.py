@@ -10,8 +10,6 @@ Usage: python -m benchmarks.network.public_relays [--tries 10] [--homes 2] [--pr
     [--delay-ms 20,60]
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import itertools

@@ -8,8 +8,6 @@ progress. In the competing cases, another program in that home uploads without a
 It needs root on Linux, and the programs of ``benchmarks.internet``.
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import os

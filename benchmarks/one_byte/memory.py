@@ -5,8 +5,6 @@
 Both run in fp32 on the CPU, on 256 tokens, each in a process of its own. Inference computes only the last logits.
 """
 
-from __future__ import annotations
-
 import logging
 import tempfile
 import threading

@@ -6,8 +6,6 @@
 One machine trains tiny Llamas with the specs that ``train new`` writes. The text should have a few megabytes.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import tempfile

@@ -6,8 +6,6 @@ Two trainers share their first steps, and then train apart on different batches 
 text. The output is the held-out loss in nats per byte, and what a node would keep.
 """
 
-from __future__ import annotations
-
 import argparse
 
 import torch

@@ -1,7 +1,5 @@
 """Fine-tuning data: questions about PyTorch and its dependencies, answered by their docstrings."""
 
-from __future__ import annotations
-
 import contextlib
 import importlib.metadata
 import importlib.util

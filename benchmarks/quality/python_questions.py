@@ -5,8 +5,6 @@
 The docstrings come from the running interpreter and yield about 2,200 conversations.
 """
 
-from __future__ import annotations
-
 import importlib
 import inspect
 import json

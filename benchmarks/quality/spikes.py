@@ -7,8 +7,6 @@ The diverging runs use SGD with much momentum, whose rate rises until late in th
 The command exits with code 1 if a repaired run ends too far from the safe one, or if a healthy run rolls back.
 """
 
-from __future__ import annotations
-
 import argparse
 import itertools
 import sys

@@ -7,8 +7,6 @@ first tenth of its run. An error in the last minute is relative to a minute, bec
 that approaches zero. The exit code is 1 if one exceeds 20%. The estimates are kept in ``FOLDER/estimates.json``.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import statistics

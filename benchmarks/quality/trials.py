@@ -1,7 +1,5 @@
 """What the training trials of several benchmarks share: their links, their process, and changes to their specs."""
 
-from __future__ import annotations
-
 import logging
 import tomllib
 from collections.abc import Sequence

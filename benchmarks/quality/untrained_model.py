@@ -1,7 +1,5 @@
 """A GPT-2 with random weights, and a tokenizer trained on the sources of Python's standard library."""
 
-from __future__ import annotations
-
 import atexit
 import shutil
 import tempfile

@@ -5,8 +5,6 @@ its baseline and to calibrate for the machine's speed. It imports nothing from G
 installs gossipy.
 """
 
-from __future__ import annotations
-
 import json
 import logging
 import sys

@@ -4,8 +4,6 @@
 not met, the script still writes the page and then fails.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import subprocess

@@ -8,8 +8,6 @@ measurement for calibration, and figures are reported twice: as measured, which 
 scaled to a machine on which gossipy reaches GOSSIPY_UPDATES_PER_S.
 """
 
-from __future__ import annotations
-
 import json
 import resource
 import sys

@@ -4,8 +4,6 @@ It takes the arguments of ``gossamer``. If TRAFFIC_FILE is set, its event loop a
 100 MB/s each way, and keeps the bytes moved in that file. Without arguments, this is the other end of that traffic.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

@@ -5,8 +5,6 @@ too cheap to measure, so it refreshes 100 times as often here. Samples are gener
 only.
 """
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

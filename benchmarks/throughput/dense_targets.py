@@ -1,7 +1,5 @@
 """Converts the trainer's batches for a plain loop."""
 
-from __future__ import annotations
-
 from gossamer.training.data.batches.windows import IGNORE_INDEX, Batch
 from gossamer.training.models.forward.packed_inputs import PackedInputs
 

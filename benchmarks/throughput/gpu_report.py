@@ -6,8 +6,6 @@ The arguments are the files and folders that contain device tests. Exits with 1 
 something fails. Each line is printed as soon as it is known, so a crash of the driver still leaves a report.
 """
 
-from __future__ import annotations
-
 import logging
 import statistics
 import subprocess

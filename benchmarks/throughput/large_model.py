@@ -8,8 +8,6 @@ time, including the export command. That is an upper bound: it includes mapped f
 once for each process. The page cache is not counted, because the kernel reclaims it when memory is short.
 """
 
-from __future__ import annotations
-
 import contextlib
 import re
 import sys

@@ -5,8 +5,6 @@ plain loop uses fused AdamW, GradScaler under fp16, and peft for adapters. Its b
 clock starts, and it waits for the device only at the end. Nothing is downloaded.
 """
 
-from __future__ import annotations
-
 import contextlib
 import gc
 import tempfile

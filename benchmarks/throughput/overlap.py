@@ -16,8 +16,6 @@ To keep that out of the comparison, an identical but unrelated swarm uses the ot
 unless you pass --idle. The homes are in shared memory, because emulating a disk takes time from both virtual cores.
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import os

@@ -8,8 +8,6 @@ the third step on, and the peak memory, summed over a node's processes with shar
 if the node has less than 0.97 times the loop's speed or more than 1.2 times its memory.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import statistics

@@ -5,8 +5,6 @@
 It prints the table in docs/PRETRAINING.md, and compares the estimate with a trace of the step's operators.
 """
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass
 from typing import Any

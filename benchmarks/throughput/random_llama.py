@@ -1,7 +1,5 @@
 """Writes a Llama with random bf16 weights, without holding it in memory, and text to train it on."""
 
-from __future__ import annotations
-
 import shutil
 from pathlib import Path
 from typing import NamedTuple

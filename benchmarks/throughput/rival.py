@@ -8,8 +8,6 @@ memory is the process's peak resident size. A GPU is timed by the clock, and its
 Exits with 1 if the built-in trainer is slower or needs more memory.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import math

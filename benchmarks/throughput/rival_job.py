@@ -1,7 +1,5 @@
 """What the two processes of ``benchmarks.throughput.rival`` share. It imports neither trainer."""
 
-from __future__ import annotations
-
 import os
 import sys
 import time

@@ -1,7 +1,5 @@
 """The built-in trainer's side of ``benchmarks.throughput.rival``."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from benchmarks.throughput.rival_job import WARM_UP_STEPS, Job

@@ -4,8 +4,6 @@ It uses fused AdamW and SDPA, has no dropout, checkpoints activations only if th
 logs nor saves. Its data is tokenized and packed beforehand, and its C allocator is tuned as a node's is.
 """
 
-from __future__ import annotations
-
 import tomllib
 from typing import Any
 

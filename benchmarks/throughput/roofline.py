@@ -8,8 +8,6 @@ CPU's operators and autocast rules, and each row is one document. The figures ar
 Usage: ``python -m benchmarks.throughput.roofline [--plain] [--tokens 512 | --continued-pretraining]``
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 from collections import Counter

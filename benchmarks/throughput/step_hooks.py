@@ -6,8 +6,6 @@ The program trains a multilayer perceptron with AdamW on batches of 32, alone an
 optimizer's hooks is divided into copying the weights for merges and checkpoints, and everything else.
 """
 
-from __future__ import annotations
-
 import argparse
 import tempfile
 import time

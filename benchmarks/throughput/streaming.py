@@ -7,8 +7,6 @@ and the resident model uses activation checkpointing. The arms take turns, one s
 dropped from the page cache after every layer, which needs Linux and a temporary folder on a real disk.
 """
 
-from __future__ import annotations
-
 import argparse
 import logging
 import os

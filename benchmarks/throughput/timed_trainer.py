@@ -5,8 +5,6 @@ ended and how much CPU time its arithmetic took. Otherwise this is the other mem
 of its own: it computes one step in fifty, and sleeps through the others.
 """
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import os

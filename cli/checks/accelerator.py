@@ -1,7 +1,5 @@
 """Check the training device with a small computation, in a subprocess because a broken driver can crash it."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import msgspec

@@ -5,8 +5,6 @@ the secrets in them could not be identified. A home that has used differential p
 nor its logs, because they have losses and counts without noise.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import platform

@@ -3,8 +3,6 @@
 The command changes nothing, and may only write a report. Any process or connection that it starts ends with it.
 """
 
-from __future__ import annotations
-
 import contextlib
 import datetime
 import os

@@ -4,8 +4,6 @@ Checks run concurrently, each with a timeout. A check that hangs or raises becom
 stop the others.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Literal

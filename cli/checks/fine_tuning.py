@@ -1,7 +1,5 @@
 """Check the Hugging Face libraries with a real LoRA step, in a subprocess because a broken library can crash it."""
 
-from __future__ import annotations
-
 import tempfile
 from collections.abc import Sequence
 from functools import partial

@@ -1,7 +1,5 @@
 """``gossamer doctor --gpu``: test the GPU section by section, and write a report that holds nothing personal."""
 
-from __future__ import annotations
-
 import getpass
 import platform
 import re

@@ -1,7 +1,5 @@
 """Checks of a home's keys, settings and disk."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import statistics
@@ -93,7 +91,7 @@ def _check_folder(folder: Path) -> Finding:
     try:
         free = shutil.disk_usage(existing).free
         sync_s = _sync_s(existing)
-    except (FileNotFoundError, NotADirectoryError):
+    except FileNotFoundError, NotADirectoryError:
         return Finding(
             check="disk",
             level="fail",

@@ -5,8 +5,6 @@ The checks send nothing in the node's name, and request only what any newcomer m
 libp2p itself, so that a broken installation fails that check and not the whole command.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import random
 import statistics
@@ -94,7 +92,7 @@ async def _is_own_node(context: CheckContext, address: str) -> bool:
             await transport.connect(PeerInfo(own, (_via_loopback(address),)))
     except NotAllowed:  # It authenticated, then rejected our throwaway key.
         return True
-    except (PeerUnreachable, SwarmKeyError):
+    except PeerUnreachable, SwarmKeyError:
         return False
     return True
 

@@ -1,7 +1,5 @@
 """All checks in the order in which they are reported, with prerequisites first."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Mapping
 

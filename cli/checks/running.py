@@ -1,7 +1,5 @@
 """Check the running node through its status report."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from gossamer.cli.checks.finding import CheckContext, Finding

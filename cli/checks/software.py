@@ -1,7 +1,5 @@
 """Checks of the installation: the Python version, the dependencies, the package location and the kernels."""
 
-from __future__ import annotations
-
 import ctypes
 import platform
 import sys
@@ -16,12 +14,11 @@ from packaging.utils import canonicalize_name
 import gossamer
 from gossamer.cli.checks.finding import CheckContext, Finding
 from gossamer.common.system import shell
+from gossamer.p2p.libp2p import unused_packages
 from gossamer.training import kernel_answers
 from gossamer.training.kernel_library import KernelsUnavailable
 
 DISTRIBUTION = "gossamer"
-_ALSO_FINE = {("libp2p", "fastecdsa"): Requirement("fastecdsa>=2.3.2")}
-"""libp2p pins a fastecdsa that must be compiled, but works with later versions (scripts/requirements.py)."""
 _WHY_PACKAGES = "with other versions a node may fail in the middle of a run, or use an incompatible protocol"
 VISUAL_CPP_LIBRARIES = ("vcruntime140.dll", "vcruntime140_1.dll", "msvcp140.dll")
 
@@ -50,7 +47,7 @@ def check_python(_: CheckContext) -> Sequence[Finding]:
             level="ok" if fits else "fail",
             found=f"Python {running} at {sys.executable}; needed: {needed}",
             why="" if fits else "gossamer needs features that older versions lack",
-            fix="" if fits else "create a new environment: python3.11 -m venv .venv    and install into it",
+            fix="" if fits else "create a new environment: python3.14 -m venv .venv    and install into it",
         )
     ]
 
@@ -104,7 +101,8 @@ def _requirements() -> Iterator[tuple[str, Requirement, str | None]]:
             marker = requirement.marker
             if marker is not None and not any(marker.evaluate({"extra": e}) for e in extras | {""}):
                 continue
-            requirement = _ALSO_FINE.get((name, requirement.name), requirement)
+            if name == "libp2p" and requirement.name in unused_packages.MODULES:
+                continue
             version = installed_version(requirement.name)
             yield name, requirement, version
             needed = canonicalize_name(requirement.name), frozenset(requirement.extras)

@@ -1,12 +1,10 @@
 """``gossamer chat`` and ``sample``: talk to the model of a running node, a stopped home, an export or the hub."""
 
-from __future__ import annotations
-
 import contextlib
 import sys
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Annotated, Any, TypeAlias
+from typing import TYPE_CHECKING, Annotated, Any
 
 import msgspec
 import typer
@@ -41,7 +39,7 @@ from gossamer.node.model.chat_request import (
 if TYPE_CHECKING:
     from gossamer.node.model.chat_models import LoadedModel
 
-Ask: TypeAlias = Callable[[Chat, Callable[[ChatPart], None]], ChatReply]
+type Ask = Callable[[Chat, Callable[[ChatPart], None]], ChatReply]
 """Answers a request, and passes the answer's parts to a callback as they are generated."""
 
 HELP = '''\

@@ -1,7 +1,5 @@
 """Commands that control or query a running node through its control socket."""
 
-from __future__ import annotations
-
 import threading
 from typing import TYPE_CHECKING, Annotated, Any
 

@@ -1,7 +1,5 @@
 """``gossamer dashboard``: open the node's web page (``node.daemon.dashboard``), or serve it for a stopped node."""
 
-from __future__ import annotations
-
 import os
 import sys
 import webbrowser

@@ -1,7 +1,5 @@
 """``gossamer data show``: the training data as the model sees it."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 from dataclasses import replace

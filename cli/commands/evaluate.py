@@ -1,14 +1,12 @@
 """``gossamer eval``, which scores models on any text, or measures a run's held-out loss."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 from collections.abc import Callable
 from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any, TypeVar
+from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
@@ -30,8 +28,6 @@ if TYPE_CHECKING:
     from gossamer.node.model.scoring import ScoreJob
     from gossamer.node.result.score_table import ScoreRow
     from gossamer.node.runs.past_runs import PastRun
-
-T = TypeVar("T")
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -191,7 +187,7 @@ def _score_run(
     return rows, scoring.lm_eval_lines_of_run(name) if has_export else []
 
 
-def _of_run(
+def _of_run[T](
     common: CommandContext, name: str | None, on_node: Callable[[], T], from_disk: Callable[[PastRun], T]
 ) -> T:
     """Ask the node if it is in the run, and otherwise use the run's folder."""

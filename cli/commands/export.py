@@ -1,7 +1,5 @@
 """``gossamer export``, which writes the model of a running or a stopped node."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import re

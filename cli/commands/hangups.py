@@ -1,7 +1,5 @@
 """Stop a node when its terminal closes or its parent process dies."""
 
-from __future__ import annotations
-
 import os
 import signal
 import threading

@@ -1,7 +1,5 @@
 """Commands that need no running node: config, keys, version and help."""
 
-from __future__ import annotations
-
 import dataclasses
 import os
 from importlib.metadata import version as version_of

@@ -1,7 +1,5 @@
 """``gossamer invite``: print an invite and explain who can use it."""
 
-from __future__ import annotations
-
 import time
 from typing import TYPE_CHECKING, Annotated, Any
 

@@ -3,8 +3,6 @@
 torch and libp2p are imported only after all cheap checks have passed. A rendezvous never imports torch.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import re

@@ -1,7 +1,5 @@
 """``gossamer log``: show and verify a node's probe logs in one-byte mode."""
 
-from __future__ import annotations
-
 import typer
 from rich.markup import escape
 

@@ -1,7 +1,5 @@
 """Commands for dealing with a faulty member: see what is held against it, block it, and undo its harm."""
 
-from __future__ import annotations
-
 from typing import Annotated
 
 import typer

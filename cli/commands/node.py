@@ -1,7 +1,5 @@
 """Commands that set up and start a node: init, run and join. Their bodies are imported late, to keep --help fast."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Annotated
 

@@ -1,7 +1,5 @@
 """``gossamer pause`` and ``gossamer resume``. Each asks the node, and then follows its status."""
 
-from __future__ import annotations
-
 import threading
 from typing import TYPE_CHECKING, Annotated
 

@@ -1,7 +1,5 @@
 """``gossamer run --model``: plan a run as ``train new`` does, or find its spec again."""
 
-from __future__ import annotations
-
 import math
 from dataclasses import replace
 from pathlib import Path

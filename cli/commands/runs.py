@@ -1,7 +1,5 @@
 """Commands that list and remove the runs in a home."""
 
-from __future__ import annotations
-
 import contextlib
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated

@@ -1,7 +1,5 @@
 """``gossamer data sample``: conversations for a first fine-tune."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from typing import Annotated

@@ -1,7 +1,5 @@
 """The part of ``gossamer eval`` that scores models on the user's text and sentence pairs."""
 
-from __future__ import annotations
-
 import contextlib
 import gc
 import os

@@ -1,7 +1,5 @@
 """Prints what has been decided about a start. Nothing here changes it."""
 
-from __future__ import annotations
-
 import structlog
 import trio
 

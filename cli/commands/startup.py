@@ -1,7 +1,5 @@
 """Startup output of ``run`` and ``join``: suggested commands, progress, and the marker that ``status`` reads."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import sys

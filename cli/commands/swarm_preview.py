@@ -1,7 +1,5 @@
 """Look at a swarm before joining it. Its members are asked under a throwaway key, and nothing is stored."""
 
-from __future__ import annotations
-
 import contextlib
 import shutil
 import sys

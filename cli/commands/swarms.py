@@ -1,7 +1,5 @@
 """``gossamer swarms`` and ``gossamer advertise``: find swarms that anyone can join, look at one, and list your own."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Sequence
 from typing import Annotated, Any

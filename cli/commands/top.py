@@ -4,8 +4,6 @@ The terminal mode is restored however the view ends. If the node stops respondin
 and keeps polling, so that the user sees the node come back.
 """
 
-from __future__ import annotations
-
 import contextlib
 import sys
 from typing import TYPE_CHECKING

@@ -1,7 +1,5 @@
 """``gossamer train new`` and ``gossamer train continue``: write the run spec of a new run."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from functools import partial
 from pathlib import Path

@@ -1,7 +1,5 @@
 """``gossamer data unprotect``: allow runs without differential privacy on records that have had it."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Annotated
 

@@ -1,7 +1,5 @@
 """What ``run`` and ``join`` print once the node is up: how to watch it, and how friends join."""
 
-from __future__ import annotations
-
 import contextlib
 import sys
 from typing import TYPE_CHECKING, Any

@@ -1,7 +1,5 @@
 """Reads chat messages from a terminal, with line editing, or from a pipe."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable
 

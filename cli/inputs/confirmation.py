@@ -1,7 +1,5 @@
 """Ask the user a question on the terminal."""
 
-from __future__ import annotations
-
 import sys
 
 from gossamer.common.system.terminal import is_terminal

@@ -1,13 +1,11 @@
 """The options that decide how a new run uses its data: the columns, sharing, the context and the held-out share."""
 
-from __future__ import annotations
-
 import math
 import re
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Annotated, TypeVar
+from typing import Annotated
 
 import typer
 
@@ -18,8 +16,6 @@ from gossamer.training.spec.sections import (
     HELD_OUT_SHARE_MAX,
 )
 from gossamer.training.spec.shared_data import SOURCES_MAX
-
-T = TypeVar("T", str, Path)
 
 
 def parse_columns(text: str | Columns) -> Columns:
@@ -47,7 +43,7 @@ SHARE_DATA_HELP = (
 )
 
 
-def single_data(given: Sequence[T] | None) -> T | None:
+def single_data[T: (str, Path)](given: Sequence[T] | None) -> T | None:
     """Return the only ``--data``. Raises BadParameter if there are more."""
     if given and len(given) > 1:
         raise typer.BadParameter(
@@ -57,7 +53,7 @@ def single_data(given: Sequence[T] | None) -> T | None:
     return given[0] if given else None
 
 
-def mixed_data(given: Sequence[T] | None, mix: str | None) -> tuple[T | None, Mix]:
+def mixed_data[T: (str, Path)](given: Sequence[T] | None, mix: str | None) -> tuple[T | None, Mix]:
     """Return the first source and the others. Raises BadParameter."""
     if mix is None:
         return single_data(given), Mix()

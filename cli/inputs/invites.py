@@ -1,7 +1,5 @@
 """Read an invite or a run id from an argument or, for ``-``, from standard input."""
 
-from __future__ import annotations
-
 import datetime
 import re
 import sys

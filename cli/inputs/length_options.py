@@ -1,7 +1,5 @@
 """The command-line options that set the length of a run."""
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass
 from typing import Annotated

@@ -1,7 +1,5 @@
 """The options with which ``chat`` and ``sample`` choose a model."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 from collections.abc import Iterator

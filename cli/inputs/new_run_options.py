@@ -1,7 +1,5 @@
 """The options that describe a new run, for ``gossamer run``, ``train new`` and ``testnet up``."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import re

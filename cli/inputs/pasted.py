@@ -6,8 +6,6 @@ sufficient or invalid. Bracketed paste mode marks where a paste ends; on termina
 input does. The terminal mode is restored however reading ends.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import sys

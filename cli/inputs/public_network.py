@@ -4,8 +4,6 @@ The network is contacted only with ``--public`` or ``--relays``, or the settings
 user is shown what that reveals.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import TYPE_CHECKING
 

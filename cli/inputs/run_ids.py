@@ -1,7 +1,5 @@
 """Finds one of a home's runs by its id, which the user may abbreviate."""
 
-from __future__ import annotations
-
 import re
 from typing import TYPE_CHECKING, Annotated
 

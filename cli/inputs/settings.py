@@ -1,7 +1,5 @@
 """The settings of commands that plan a run or read data without starting a node."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 from collections.abc import Mapping

@@ -5,8 +5,6 @@ each advert is signed by a member of its swarm (``p2p.identity.advert``). Peers 
 key.
 """
 
-from __future__ import annotations
-
 import contextlib
 import datetime
 import os

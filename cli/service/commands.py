@@ -4,8 +4,6 @@ These commands start a unit only on request and never modify a home. ``cli.servi
 On Windows and macOS, ``cli.service.sign_in`` does their work.
 """
 
-from __future__ import annotations
-
 import getpass
 import os
 import re

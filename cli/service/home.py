@@ -1,7 +1,5 @@
 """Check that a service can start in a home, and suggest the commands that prepare it."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import sys
@@ -11,6 +9,7 @@ from gossamer.cli.service.unit import Unit
 from gossamer.common.errors import GossamerError, IdentityError
 from gossamer.common.system import shell
 from gossamer.common.system.access import is_root
+from gossamer.common.system.files import exists
 from gossamer.node.downloads.hub_data import HubName
 from gossamer.node.home.folder import Home
 from gossamer.node.runs.run_options import load_run_config, read_options
@@ -28,7 +27,7 @@ def check_startable(home: Home, unit: Unit) -> None:
     """Raise a GossamerError if ``unit`` would fail at every start in ``home``."""
     from gossamer.p2p.identity.keys import Identity
 
-    if not home.identity_file.exists():
+    if not exists(home.identity_file):
         raise IdentityError(
             f"no identity key at {home.identity_file}",
             why="a node's peer id is derived from its key",

@@ -1,7 +1,5 @@
 """On macOS, a launchd agent runs the node whenever the user signs in, and again after a failure."""
 
-from __future__ import annotations
-
 import contextlib
 import plistlib
 import subprocess

@@ -1,7 +1,5 @@
 """Runs a ``gossamer`` command again whenever it fails or hands over, as systemd does for a unit."""
 
-from __future__ import annotations
-
 import signal
 import subprocess
 import sys

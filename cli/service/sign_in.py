@@ -1,7 +1,5 @@
 """``gossamer service`` on Windows and macOS, where the node starts at sign-in. It needs no administrator."""
 
-from __future__ import annotations
-
 import os
 import sys
 from collections.abc import Sequence

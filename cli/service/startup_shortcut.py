@@ -3,8 +3,6 @@
 The node has a minimized window, where its log appears and Ctrl-C stops it.
 """
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from collections.abc import Sequence

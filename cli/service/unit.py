@@ -4,8 +4,6 @@ A user unit gets only the hardening options that need no privileges. A system un
 it can write only to its home and its data sets from the Hub.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field

@@ -3,8 +3,6 @@
 The simulator is imported only when a command needs it. This process imports torch only to replay a seed.
 """
 
-from __future__ import annotations
-
 import importlib
 import os
 from collections.abc import Sequence

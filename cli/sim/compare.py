@@ -3,8 +3,6 @@
 The training itself is in ``netsim.run.comparison``.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from operator import itemgetter
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Show the progress of simulations: a bar on a terminal, and plain lines otherwise."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Sequence
 from contextlib import AbstractContextManager

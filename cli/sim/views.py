@@ -1,7 +1,5 @@
 """Render simulation results, event timelines and the list of scenarios."""
 
-from __future__ import annotations
-
 import math
 import statistics
 from collections.abc import Callable, Sequence

@@ -1,7 +1,5 @@
 """``gossamer testnet``: run a whole swarm of real node processes on this machine."""
 
-from __future__ import annotations
-
 import contextlib
 import subprocess
 import sys
@@ -9,7 +7,7 @@ import threading
 import time
 from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any, TypeVar
+from typing import TYPE_CHECKING, Annotated, Any
 
 import msgspec
 import typer
@@ -34,7 +32,6 @@ if TYPE_CHECKING:
     from gossamer.node.params import Params
     from gossamer.training.spec.run_spec import RunSpec
 
-T = TypeVar("T")
 POLL_S = 0.3
 DOWN_S_MAX = 30.0
 
@@ -310,7 +307,7 @@ def _control_node(common: CommandContext, folder: Path, method: str, number: int
     common.print(row, f"{done} {row.name}")
 
 
-def _ask(folder: Path, method: str, params: Params | None = None, *, result_type: type[T] = dict) -> T:  # type: ignore[assignment]
+def _ask[T](folder: Path, method: str, params: Params | None = None, *, result_type: type[T] = dict) -> T:  # type: ignore[assignment]
     from gossamer.cli.testnet.folder import supervisor_home
     from gossamer.node.daemon.control.socket import NoDaemon, call
 

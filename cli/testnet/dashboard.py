@@ -1,7 +1,5 @@
 """The testnet's dashboard, which serves the page of ``node.daemon.dashboard`` for all nodes at once."""
 
-from __future__ import annotations
-
 import secrets
 from collections.abc import Sequence
 from typing import Any

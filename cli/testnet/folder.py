@@ -10,8 +10,6 @@
 A folder that contains unrelated files is rejected, because ``--fresh`` would delete them.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Render a running testnet: a live table on a terminal, and plain lines otherwise."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from typing import Any
 

@@ -4,8 +4,6 @@ The node's state is read only through its control socket. ``--parent`` makes the
 dies. The home and the port stay the same across restarts, so that peers can find a restarted node again.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import socket

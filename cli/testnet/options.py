@@ -1,7 +1,5 @@
 """The options of ``gossamer testnet up`` that ``gossamer run`` does not share."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Annotated

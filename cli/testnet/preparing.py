@@ -1,7 +1,5 @@
 """Turns the options of ``testnet up`` into a ``LaunchPlan``. It plans and pins the run as ``gossamer run`` does."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 from dataclasses import replace

@@ -3,8 +3,6 @@
 The report is computed from the nodes' last statuses. This module does no I/O.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Sequence
 

@@ -4,8 +4,6 @@ The supervisor serves its own control socket, so that ``gossamer testnet kill`` 
 another terminal while the nodes remain its child processes.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import AsyncIterator, Callable, Generator, Sequence
 from functools import partial

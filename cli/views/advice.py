@@ -5,8 +5,6 @@ substitutes the testnet commands and folder, and uses the program's path if it i
 follows ``there:`` is meant for another machine and stays unchanged.
 """
 
-from __future__ import annotations
-
 import functools
 import os
 import re

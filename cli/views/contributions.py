@@ -1,7 +1,5 @@
 """Render what each member has contributed to a run. These functions do no I/O."""
 
-from __future__ import annotations
-
 from rich.table import Table
 from rich.text import Text
 

@@ -3,8 +3,6 @@
 Trained text is marked in the margin as well as by colour, so nothing in the data can imitate the mark.
 """
 
-from __future__ import annotations
-
 import unicodedata
 from collections.abc import Iterator, Sequence
 from typing import TYPE_CHECKING
@@ -89,7 +87,7 @@ def comparison_lines(candidates: Sequence[Candidate]) -> Iterator[str]:
     rows = [header, *(_comparison_row(each, fewest) for each in candidates if not each.error)]
     widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
     for row in rows:
-        yield "  ".join(map(str.ljust, row, widths)).rstrip()
+        yield "  ".join(map(str.ljust, row, widths, strict=False)).rstrip()
     for each in candidates:
         if each.error:
             yield f"{visible(each.model)} cannot be trained: {visible(each.error)}"

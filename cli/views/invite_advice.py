@@ -1,7 +1,5 @@
 """Explain who can use an invite, and how to make the node reachable for more peers."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from gossamer.common.system import shell

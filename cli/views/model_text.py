@@ -1,7 +1,5 @@
 """Makes a model's output safe for a terminal. It is untrusted, because any member can influence the weights."""
 
-from __future__ import annotations
-
 import re
 
 _UNSAFE = re.compile("[\x00-\x08\x0b-\x1f\x7f-\x9f\u202a-\u202e\u2066-\u2069]")

@@ -1,7 +1,5 @@
 """Text about what is held against members, and about votes to block a member or to roll back."""
 
-from __future__ import annotations
-
 from gossamer.common.formatting import pluralize
 from gossamer.gossip.presence.names import member_label
 from gossamer.node.description.texts import one_line

@@ -1,7 +1,5 @@
 """Describes a planned run, as lines of text and as the keys of ``--json``."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path

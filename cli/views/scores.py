@@ -1,7 +1,5 @@
 """Renders the scores of several models as one table. These functions do no I/O."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Sequence
 
 from rich.table import Table

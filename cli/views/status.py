@@ -1,7 +1,5 @@
 """Render a node's status and its table of peers. These functions do no I/O."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Sequence
 
 from rich.console import OverflowMethod

@@ -1,7 +1,5 @@
 """Render lists of swarms, and the preview of one. Strangers write much of this text, so none of it is markup."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from typing import TYPE_CHECKING
 

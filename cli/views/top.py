@@ -3,8 +3,6 @@
 This module does no I/O. Rates are computed from the node's own uptime, so late replies do not distort them.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Sequence
 from itertools import pairwise

@@ -1,15 +1,10 @@
 """Background tasks and threads that do not outlast the enclosing block, or do not hold it up."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import AsyncIterator, Callable
 from functools import partial
-from typing import TypeVar
 
 import trio
-
-T = TypeVar("T")
 
 
 @contextlib.asynccontextmanager
@@ -27,6 +22,6 @@ async def open_service_nursery() -> AsyncIterator[trio.Nursery]:
         raise failure
 
 
-async def in_thread(work: Callable[..., T], *arguments: object) -> T:
+async def in_thread[T](work: Callable[..., T], *arguments: object) -> T:
     """Run ``work`` in a thread. It may take long, so cancellation abandons it."""
     return await trio.to_thread.run_sync(partial(work, *arguments), abandon_on_cancel=True)  # type: ignore[call-arg]

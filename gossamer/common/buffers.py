@@ -9,8 +9,6 @@ Once a scratch folder is set, large buffers that exceed the budget are *spilled*
 operating system can evict their pages, and the file disappears with the buffer or the process.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import mmap

@@ -7,13 +7,13 @@ rejects tags, indefinite lengths, duplicate keys, trailing bytes and NaN.
 Sorting keys is most of the cost of canonical encoding, so ``WireMessage`` sorts its fields once, at class creation.
 """
 
-from __future__ import annotations
-
+import annotationlib
 import functools
 import math
 import re
+from annotationlib import Format
 from collections.abc import Iterable
-from typing import Any, NoReturn, TypeVar, get_args
+from typing import Any, NoReturn, get_args
 
 import cbor2
 import msgspec
@@ -23,8 +23,6 @@ from gossamer.common.errors import MalformedMessage
 from gossamer.common.limits import DEFAULT_LIMITS
 
 _DECODE_ERRORS = cbor2.CBORError, msgspec.MsgspecError, ValueError, TypeError, RecursionError, OverflowError
-
-T = TypeVar("T")
 
 
 def _sorted(keys: Iterable[str]) -> list[str]:
@@ -42,7 +40,8 @@ def _wire_name(field: str, default: Any) -> str:
 
 class _InWireOrder(msgspec.StructMeta):
     def __new__(mcls, name: str, bases: tuple[type, ...], namespace: dict[str, Any], **options: Any) -> Any:
-        annotations = namespace.get("__annotations__", {})
+        annotate = annotationlib.get_annotate_from_class_namespace(namespace)
+        annotations = annotationlib.call_annotate_function(annotate, Format.FORWARDREF) if annotate else {}
         keys = {field: _wire_name(field, namespace.get(field)) for field in annotations}
         order = _sorted(keys.values())
         fields = sorted(annotations, key=lambda field: order.index(keys[field]))
@@ -105,7 +104,7 @@ def _is_always_canonical(kind: inspect.Type) -> bool:
             )
 
 
-def decode(
+def decode[T](
     data: bytes, message_type: type[T], *, bytes_max: int, depth_max: int = DEFAULT_LIMITS.cbor_depth_max
 ) -> T:
     """Decode ``data`` as a struct or tagged union. Raises MalformedMessage unless it is canonical and within limits."""

@@ -1,7 +1,5 @@
 """How a run's summary, ``export`` and the model card describe whose data a model has learned."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 
 NAMES_MAX = 8

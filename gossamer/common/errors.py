@@ -1,7 +1,5 @@
 """The exceptions that all packages share. The CLI prints the three parts of a GossamerError instead of a traceback."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 Fix = str | list[str]

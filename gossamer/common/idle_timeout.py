@@ -4,8 +4,6 @@ Moving a deadline costs trio a heap push and a later pop, about as much as sendi
 makes progress thousands of times a second, so the deadline only moves when the change is significant.
 """
 
-from __future__ import annotations
-
 import math
 
 import trio

@@ -1,7 +1,5 @@
 """Imports large libraries without garbage collections, which would take about a fifth of the time."""
 
-from __future__ import annotations
-
 import atexit
 import contextlib
 import gc

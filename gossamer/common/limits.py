@@ -3,8 +3,6 @@
 ``gossamer config limits`` prints them. They are not settings: only tests and scenarios use other values.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 

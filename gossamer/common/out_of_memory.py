@@ -1,7 +1,5 @@
 """Recognizes failed allocations on any device, without importing torch, and turns them into advice."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 

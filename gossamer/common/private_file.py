@@ -1,7 +1,5 @@
 """Files that only their owner may read, such as keys and settings."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

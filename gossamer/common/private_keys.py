@@ -1,7 +1,5 @@
 """What a private key looks like in a text."""
 
-from __future__ import annotations
-
 import re
 
 _KIND = r"[A-Z0-9 ]{0,30}PRIVATE KEY(?: BLOCK)? ?----"

@@ -1,7 +1,5 @@
 """Runs a module of this installation of Gossamer in a new interpreter."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import subprocess
@@ -9,14 +7,11 @@ import sys
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Generic, TypeVar
 
 import msgspec
 
 from gossamer.common.errors import GossamerError
 from gossamer.common.system.processes import describe_exit_code
-
-T = TypeVar("T")
 
 
 class NoAnswer(GossamerError):
@@ -37,7 +32,7 @@ def module_environment() -> dict[str, str]:
 
 
 @dataclass(frozen=True)
-class ModuleQuery(Generic[T]):
+class ModuleQuery[T]:
     """A question for a module that runs in a process of its own, and prints its answer as a last line of JSON."""
 
     module: str

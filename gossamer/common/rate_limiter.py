@@ -1,7 +1,5 @@
 """A bandwidth limit that several transfers share."""
 
-from __future__ import annotations
-
 import trio
 
 UNLIMITED_BYTES_PER_S = 1e15

@@ -1,7 +1,5 @@
 """Turn msgspec validation errors into readable messages that name the key and suggest a valid value."""
 
-from __future__ import annotations
-
 import contextlib
 import difflib
 import re
@@ -9,12 +7,12 @@ import unicodedata
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from functools import cache
-from typing import Any, TypeAlias
+from typing import Any
 
 import msgspec
 from msgspec import inspect
 
-Step: TypeAlias = str | int
+type Step = str | int
 """One component of a path into a document: a key or a list index."""
 
 _AT_PATH = re.compile(r" - at `\$\.?([^`]*)`$")

@@ -3,8 +3,6 @@
 The thresholds for partitions, owners and seeders are the same for all members of a run, so they must not change.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 SNAPSHOT_VALUES_MAX = 1 << 22

@@ -1,7 +1,5 @@
 """Parses amounts of data and data rates as people write them. A unit that could mean bits or bytes is refused."""
 
-from __future__ import annotations
-
 import re
 from fractions import Fraction
 from typing import Literal

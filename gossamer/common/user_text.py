@@ -3,8 +3,6 @@
 Nothing is guessed, because a wrong code page garbles a language without any error.
 """
 
-from __future__ import annotations
-
 import io
 import re
 import tomllib

@@ -1,7 +1,5 @@
 """Saves a program's weights when the run will not have them, so that the user can get them back."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from pathlib import Path
 

@@ -5,8 +5,6 @@ each of 64 such differences, so that members match only if their noise is alike 
 would not do: the updates of a model with one output are nearly parallel, whatever its batches.
 """
 
-from __future__ import annotations
-
 import functools
 
 import numpy as np

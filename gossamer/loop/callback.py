@@ -1,7 +1,5 @@
 """What the callbacks for transformers and Lightning have in common."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable
 from typing import Any
@@ -42,7 +40,7 @@ class BaseCallback:
         self._leave(wait=False)
         length = int(steps) if 1 <= steps <= STEPS_MAX else None
         compare = {"vocabulary": vocabulary_of(tokenizer), **(self._options.get("compare") or {})}
-        options = self._options | {"compare": compare}
+        options: dict[str, Any] = self._options | {"compare": compare}
         swarm = Swarm(self._where, model, optimizer, scheduler=scheduler, steps=length, **options)
         swarm.exit_wait_s = self._exit_wait_s
         self.swarm, self._is_open = swarm.start(), True

@@ -1,7 +1,5 @@
 """A program's side of the trainer protocol. Only rank 0 has one, and only the training thread calls it."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import statistics

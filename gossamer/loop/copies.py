@@ -4,8 +4,6 @@ Master weights in fp32, MADGRAD's starting point and the second sequence of a sc
 pull the weights back to where they were before a merge.
 """
 
-from __future__ import annotations
-
 import contextlib
 import re
 from collections import defaultdict

@@ -1,7 +1,5 @@
 """Finds the tensors of a user's model, and compares them with a run's. Names omit the wrappers around modules."""
 
-from __future__ import annotations
-
 import fnmatch
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field

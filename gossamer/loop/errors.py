@@ -1,7 +1,5 @@
 """How errors and messages reach the user of ``gossamer.Swarm``."""
 
-from __future__ import annotations
-
 import contextlib
 import logging
 import sys

@@ -4,8 +4,6 @@ Each group of tensors has a fingerprint of 8 bytes: four random projections, whi
 changes. Of a quantized tensor only the name counts, because its bits depend on the GPU.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Collection, Iterator, Sequence
 

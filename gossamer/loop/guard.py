@@ -4,8 +4,6 @@ A few thousand values are copied before and after each optimizer step. They are 
 step never waits for a GPU.
 """
 
-from __future__ import annotations
-
 import contextlib
 import math
 from collections.abc import Iterator, Sequence

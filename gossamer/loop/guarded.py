@@ -1,7 +1,5 @@
 """Keeps the node from reading weights that would harm the run, and decides whether the program can go on."""
 
-from __future__ import annotations
-
 import time
 from collections import deque
 from collections.abc import Callable, Sequence

@@ -1,7 +1,5 @@
 """Finds the node in a home, or starts one, for a user's program."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import re
@@ -10,7 +8,7 @@ import time
 from collections.abc import Callable, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import msgspec
 import psutil
@@ -34,8 +32,6 @@ from gossamer.p2p.identity.invite import Invite
 from gossamer.p2p.identity.swarm_key import SwarmKey
 from gossamer.training.spec.defaults import for_strangers
 from gossamer.training.spec.run_spec import NAME_PATTERN, RunSpec, canonical_bytes, parse_run_spec, run_id
-
-T = TypeVar("T")
 
 FOR_PROGRAM = "--for-program"
 START_S = 600.0
@@ -241,7 +237,7 @@ class NodeLauncher:
                 self._process.wait(max(0.0, deadline_s - time.perf_counter()))
 
 
-def _in_thread(work: Callable[..., T], *arguments: object) -> T:
+def _in_thread[T](work: Callable[..., T], *arguments: object) -> T:
     """Keep an event loop away from the program's signal handlers, and from its own event loop."""
     with ThreadPoolExecutor(1) as pool:
         return pool.submit(work, *arguments).result()

@@ -1,7 +1,5 @@
 """Averages the values that a program logs, without making a GPU wait for the CPU at every step."""
 
-from __future__ import annotations
-
 import re
 import threading
 import time

@@ -4,8 +4,6 @@ Only known settings count, because most of a config may differ between machines 
 of the run spec: its name, and its value in JSON or a hash of that.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
@@ -55,7 +53,7 @@ def vocabulary_of(tokenizer: Any) -> object:
     tokenizer = getattr(tokenizer, "tokenizer", tokenizer)
     try:
         return tokenizer.get_vocab()
-    except (AttributeError, NotImplementedError):
+    except AttributeError, NotImplementedError:
         return None
 
 

@@ -1,13 +1,10 @@
 """One rank's part in a swarm. Rank 0 talks to the node, and the other ranks follow its orders."""
 
-from __future__ import annotations
-
 import contextlib
 import secrets
 import time
 from collections.abc import Callable, Sequence
 from functools import partial
-from typing import TypeVar
 
 import msgspec
 from msgspec.structs import replace
@@ -36,8 +33,6 @@ from gossamer.training.spec.defaults import custom_run
 from gossamer.training.spec.models import CustomSpec
 from gossamer.training.spec.run_spec import SPEC_BYTES_MAX, RunSpec, check_custom
 from gossamer.training.spec.tensor_table import pack_table, unpack_table
-
-T = TypeVar("T")
 
 CHECK_MODEL_S = 1.0
 """How often to check that the program has not replaced a parameter."""
@@ -286,7 +281,7 @@ class Member:
 
     # --- ranks --------------------------------------------------------------------------------------------------------
 
-    def _share(self, lead: Callable[[], T], kind: object) -> T:
+    def _share[T](self, lead: Callable[[], T], kind: object) -> T:
         """Like ``_together``, and return the result of ``lead`` on all ranks."""
         results: list[T] = []
         self._together(lambda: results.append(lead()))

@@ -3,8 +3,6 @@
 A member that finished early would otherwise adopt the merges of the slower ones, and the model would forget its data.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 

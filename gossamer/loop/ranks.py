@@ -4,21 +4,17 @@ Rank 0 talks to the node. After every step it broadcasts what all ranks do next,
 the same step. These orders use a gloo group of their own, which does not wait for a GPU.
 """
 
-from __future__ import annotations
-
 import contextlib
 import enum
 from collections.abc import Callable
 from datetime import timedelta
-from typing import Any, TypeVar
+from typing import Any
 
 import torch
 import torch.distributed as dist
 from torch import Tensor, nn
 
 from gossamer.common.errors import GossamerError
-
-T = TypeVar("T")
 
 ORDER_TIMEOUT = timedelta(days=30)
 """Rank 0 may wait a long time for other members. If a rank leaves or dies, its connections close at once."""
@@ -88,7 +84,7 @@ class Ranks:
     def _broadcast(self, tensor: Tensor) -> None:
         self._communicate(lambda: dist.broadcast(tensor, 0, self._group if tensor.is_cpu else None))
 
-    def _communicate(self, collective: Callable[[], T]) -> T:
+    def _communicate[T](self, collective: Callable[[], T]) -> T:
         if self._group is not None or not self.are_several:
             try:
                 return collective()

@@ -4,8 +4,6 @@ Each member still sees all of its data in an epoch, because members need not hav
 has already derived its schedule from the length of an epoch.
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import Iterable, Iterator
 from typing import Any

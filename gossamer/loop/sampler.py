@@ -1,7 +1,5 @@
 """Divides a data set that all members have among them."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 
 import numpy as np

@@ -4,8 +4,6 @@ How often a scheduler steps is up to the program: once per optimizer step, per e
 That is observed while it trains, and stored for the next start and for newcomers.
 """
 
-from __future__ import annotations
-
 import inspect
 import math
 import warnings

@@ -1,7 +1,5 @@
 """Lets a program hand its weights to the node on Ctrl-C or SIGTERM, or when Windows closes its window."""
 
-from __future__ import annotations
-
 import _signal  # type: ignore[import-not-found]
 import contextlib
 import os

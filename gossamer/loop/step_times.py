@@ -1,7 +1,5 @@
 """Measures a program's speed, also if it takes its steps in bursts, as PPO does between rollouts. No I/O."""
 
-from __future__ import annotations
-
 import statistics
 from collections import deque
 from typing import NamedTuple

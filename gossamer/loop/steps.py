@@ -1,7 +1,5 @@
 """Detects the steps of a user's optimizers, including those that it creates later."""
 
-from __future__ import annotations
-
 import inspect
 import os
 import traceback

@@ -1,7 +1,5 @@
 """``gossamer.Swarm``. Its docstrings are the API reference."""
 
-from __future__ import annotations
-
 import atexit
 import os
 import time

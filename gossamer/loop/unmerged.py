@@ -1,7 +1,5 @@
 """Stores and restores the tensors that merges do not carry (``node.runs.program_state``)."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Collection
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Copies a user's tensors to and from the flat fp32 vector that the node works on. All changes are in place."""
 
-from __future__ import annotations
-
 import bisect
 import contextlib
 import itertools

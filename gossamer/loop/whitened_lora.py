@@ -1,7 +1,5 @@
 """The optimizer of Gossamer's own LoRA runs, as a ``torch.optim.Optimizer``."""
 
-from __future__ import annotations
-
 import math
 import statistics
 from collections import defaultdict

@@ -1,7 +1,5 @@
 """The in-memory tier of the blob store: an LRU cache of blobs on disk, plus volatile blobs that are not on disk."""
 
-from __future__ import annotations
-
 from collections import OrderedDict
 
 from gossamer.common.buffers import Data

@@ -1,7 +1,5 @@
 """The state and verification of a blob download, and a cache from which interrupted downloads resume."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass

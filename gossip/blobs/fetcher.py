@@ -4,8 +4,6 @@ Requests are pipelined on one stream per holder. A blob uses no memory before it
 it claims. A rate limit delays requests instead of reads, because a sender abandons a stream that is not read.
 """
 
-from __future__ import annotations
-
 import contextlib
 import random
 from collections import Counter, deque
@@ -218,7 +216,7 @@ class BlobFetcher:
         """Return whether ``peer`` answers with the blob's manifest, which takes no chunk."""
         try:
             await self.range_source(peer).manifest(WantManifest(blob=ref))
-        except (HolderFailed, TransportError):
+        except HolderFailed, TransportError:
             return False
         return True
 

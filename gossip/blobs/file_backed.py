@@ -1,7 +1,5 @@
 """Blobs served from ranges of external files, which the store never copies, deletes or counts against its quota."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, replace
 
 import structlog

@@ -1,7 +1,5 @@
 """Content addresses of blobs: chunking, manifests and file names."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 

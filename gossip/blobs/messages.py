@@ -1,7 +1,5 @@
 """Messages of the blob transfer protocols."""
 
-from __future__ import annotations
-
 from typing import Annotated
 
 import msgspec

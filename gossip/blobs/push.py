@@ -4,8 +4,6 @@ A push is only an optimization. The receiver holds the verified blobs in a bound
 when its own logic asks for that blob from that peer. Whatever does not arrive is fetched as usual.
 """
 
-from __future__ import annotations
-
 import contextlib
 import math
 from collections.abc import Collection, Sequence

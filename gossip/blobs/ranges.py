@@ -6,13 +6,10 @@ closes the circuit anyway, the bytes received so far are kept, and the transport
 A fetch over a very slow link uses ranges too, because a whole chunk would time out. Their size follows the speed.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import AsyncIterator, Awaitable, Callable
 from functools import partial
 from types import UnionType
-from typing import TypeVar
 
 import trio
 
@@ -43,8 +40,6 @@ TRIES_MAX = 4
 SLOW_RANGE_BYTES_MIN, SLOW_RANGE_S = 1 << 10, 4.0
 """On a slow link, ranges start at this size, and double while they take less than half of this time."""
 RETRY_STEP_S = 0.5  # The backoff between failed requests is linear.
-
-T = TypeVar("T")
 
 
 class RangeSource:
@@ -170,7 +165,7 @@ class RangeFetch:
                 self._range_bytes = max(SLOW_RANGE_BYTES_MIN, min(size, RANGE_BYTES_MAX))
 
 
-async def _retry(attempt: Callable[[], Awaitable[T]], arrived: Callable[[], int] = lambda: 0) -> T:
+async def _retry[T](attempt: Callable[[], Awaitable[T]], arrived: Callable[[], int] = lambda: 0) -> T:
     """Retry ``attempt`` on transport errors. Re-raise after repeated failures in which ``arrived()`` did not grow."""
     failures = 0
     while True:
@@ -186,7 +181,9 @@ async def _retry(attempt: Callable[[], Awaitable[T]], arrived: Callable[[], int]
             await trio.sleep(failures * RETRY_STEP_S)
 
 
-async def receive_reply(stream: FlowStream, kind: type[T] | UnionType, bytes_max: int, limits: Limits) -> T:
+async def receive_reply[T](
+    stream: FlowStream, kind: type[T] | UnionType, bytes_max: int, limits: Limits
+) -> T:
     """Receive a holder's reply. Raises HolderFailed if it lacks the blob, MalformedMessage or StreamBroken."""
     reply: T | NotHeld | None = await receive_message(
         stream, kind | NotHeld, bytes_max=bytes_max, depth_max=limits.cbor_depth_max

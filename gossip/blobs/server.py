@@ -4,8 +4,6 @@ If the uplink cannot serve all readers at once, they queue for upload slots. A q
 bytes of its chunk one at a time as keep-alives.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Detects streams that have stalled, and tells them apart from those that only wait their turn on a busy downlink."""
 
-from __future__ import annotations
-
 import contextlib
 import math
 from collections.abc import Iterator

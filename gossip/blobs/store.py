@@ -5,15 +5,12 @@ it is fetched again, but a temporarily unreadable file is kept. Blobs are read f
 reader costs no more memory than it is sent.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import math
 from collections import OrderedDict
 from collections.abc import Awaitable
 from dataclasses import dataclass, field
-from typing import TypeVar
 
 import structlog
 import trio
@@ -45,7 +42,6 @@ IN_DEMAND_S = 60.0
 _WRITING = "being written"
 """The pin owner that protects a stored blob while its file is written."""
 
-T = TypeVar("T")
 
 log = structlog.get_logger()
 
@@ -310,7 +306,7 @@ class BlobStore:
     async def _read(self, ref: BlobRef, entry: _Entry, start: int, size: int) -> bytes:
         return await self._checked(ref, entry, self._disk.read_part(path_of(ref), start, size))
 
-    async def _checked(self, ref: BlobRef, entry: _Entry, read: Awaitable[T]) -> T:
+    async def _checked[T](self, ref: BlobRef, entry: _Entry, read: Awaitable[T]) -> T:
         """Return the result of a ``read`` of the blob's file. Raises BlobMissing if that fails."""
         try:
             return await read

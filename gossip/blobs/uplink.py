@@ -5,8 +5,6 @@ idle gap only lowers that bound, so the estimate is the highest recent one. Shor
 end. Long ones overlap with uploads that end much earlier or later, so all streams are also counted together.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from dataclasses import dataclass
 

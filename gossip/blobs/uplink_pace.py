@@ -4,8 +4,6 @@ As in RFC 6817, the queueing delay is a one-way delay minus the lowest recent on
 the return path does not count. The rate follows a proportional-integral rule on that delay. This module does no I/O.
 """
 
-from __future__ import annotations
-
 import math
 from collections import deque
 

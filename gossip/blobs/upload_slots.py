@@ -11,8 +11,6 @@ Members that are catching up read in the background. While any other upload runs
 crowd of them slows a merge no more than one does.
 """
 
-from __future__ import annotations
-
 import math
 from collections import Counter
 

@@ -4,8 +4,6 @@ The node's uplink is on the way to every peer, so the lowest of their delays cou
 neither probed nor paced.
 """
 
-from __future__ import annotations
-
 import contextlib
 import math
 import struct

@@ -8,8 +8,6 @@ entries. Reconnect peers are a few long-lived outbound neighbours in different r
 and are dialled first after a restart, which defeats an eclipse attack that floods the book.
 """
 
-from __future__ import annotations
-
 import functools
 import heapq
 import ipaddress

@@ -5,8 +5,6 @@ unverified, so capacity is shared by source instead: the address range of the pe
 If the table or a run's share is full, the source with the most adverts yields a place to one with fewer.
 """
 
-from __future__ import annotations
-
 import random
 from collections import Counter
 from dataclasses import dataclass

@@ -3,8 +3,6 @@
 Adverts are only pulled, so no peer can force work on another by pushing them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 
 import structlog

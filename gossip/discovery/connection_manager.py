@@ -9,8 +9,6 @@ Inbound peers may all belong to one attacker. To resist an eclipse, a third of `
 connections, into different address ranges if possible. Transient connections do not count as neighbours.
 """
 
-from __future__ import annotations
-
 import contextlib
 import math
 from collections.abc import Awaitable, Callable, Collection, Iterator, Sequence

@@ -4,8 +4,6 @@ A *detour* is a circuit that needs no reservation. It is encrypted end to end li
 delay or cut it. Detours are opened when a peer is needed, and give way to a direct connection if one succeeds later.
 """
 
-from __future__ import annotations
-
 import contextlib
 import math
 from collections.abc import Callable

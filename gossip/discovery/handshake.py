@@ -1,7 +1,5 @@
 """The hello protocol: the handshake that checks a peer's run and version, plus peer exchange and serving the spec."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import trio
@@ -93,7 +91,7 @@ class HelloHandshake:
         want = WantPeers(count=PEER_EXCHANGE_COUNT)
         try:
             reply = await self._swarm.call(peer, HELLO_PROTOCOL, want, Registers)
-        except (TransportError, MalformedMessage):
+        except TransportError, MalformedMessage:
             return
         offer_all(reply.registers, peer, self._registers, self._swarm.reputation)
 

@@ -1,7 +1,5 @@
 """The hello protocol calls that a node makes before it is a member: fetching the run spec and finding members."""
 
-from __future__ import annotations
-
 from blake3 import blake3
 
 from gossamer.common.cbor import decode

@@ -1,7 +1,5 @@
 """Messages of the discovery protocols: hello, reachability, the DHT, adverts and overviews."""
 
-from __future__ import annotations
-
 from typing import Annotated
 
 from msgspec import UNSET, Meta, UnsetType

@@ -5,8 +5,6 @@ are announced before any dial-back check, because the first node of a swarm has 
 them.
 """
 
-from __future__ import annotations
-
 import ipaddress
 from collections import Counter
 from collections.abc import Callable, Collection, Sequence

@@ -7,8 +7,6 @@ public address are asked. A lying neighbour costs at most a detour or a failed d
 The protocol resembles AutoNAT but has its own messages: AutoNAT depends on identify, which the simulator lacks.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass

@@ -5,8 +5,6 @@ is never promoted: a peer that turns out to be in our run enters the address boo
 needed.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import AsyncIterator, Collection
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """Ask a swarm's members for their run spec and overview, without a handshake, so that the asker joins nothing."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field

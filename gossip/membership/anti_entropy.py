@@ -5,11 +5,8 @@ This is the only way in which registers spread, so traffic is bounded by the siz
 a random neighbour, immediately with a peer that it has dialled, and early after an important change.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from contextlib import closing
-from typing import TypeVar
 
 import structlog
 import trio
@@ -37,7 +34,6 @@ FORWARDED_CHANGE_FANOUT = 1
 SWAP_RESERVE_BYTES = 64 << 10
 """The space that a frame reserves for everything other than registers."""
 
-T = TypeVar("T")
 log = structlog.get_logger()
 
 
@@ -215,7 +211,7 @@ class AntiEntropy:
         if deadline.cancelled_caught:
             raise StreamBroken(f"the sync did not finish within {self._limits.call_timeout_s:g} s")
 
-    async def _receive(self, stream: FlowStream, message_type: type[T]) -> T:
+    async def _receive[T](self, stream: FlowStream, message_type: type[T]) -> T:
         bytes_max, depth_max = self._limits.frame_bytes_max, self._limits.cbor_depth_max
         message = await receive_message(stream, message_type, bytes_max=bytes_max, depth_max=depth_max)
         if message is None:

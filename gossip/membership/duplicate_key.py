@@ -6,8 +6,6 @@ causes only a few of those, because we supersede them. A restart, a restored bac
 address raises no alarm.
 """
 
-from __future__ import annotations
-
 import math
 from collections import deque
 from collections.abc import Sequence

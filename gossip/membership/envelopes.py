@@ -4,8 +4,6 @@ The simulator computes these functions once per register and shares the results 
 (``netsim.world.shared_work``). They must therefore be pure, and their results must never be modified.
 """
 
-from __future__ import annotations
-
 import functools
 from dataclasses import dataclass
 from enum import StrEnum

@@ -10,8 +10,6 @@ Forwarded heartbeats are delayed by seconds. The fastest recent one gives an est
 offset, and from that the age of the others.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """Signed registers, their bodies, and the messages of the anti-entropy protocol."""
 
-from __future__ import annotations
-
 from typing import Annotated
 
 import msgspec

@@ -5,13 +5,10 @@ therefore commutative, associative and idempotent (a map of last-writer-wins reg
 comprehensive study of Convergent and Commutative Replicated Data Types", 2011, section 3.2).
 """
 
-from __future__ import annotations
-
 import struct
 from bisect import bisect_left
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
-from typing import TypeVar
 
 from msgspec.structs import replace
 
@@ -68,7 +65,6 @@ REFUSED_KEYS_MAX = 1024
 ROW_BYTES = REGISTER_KEY_BYTES + REGISTER_STAMP_BYTES
 _ROW = struct.Struct(f"{ROW_BYTES}s")
 
-Body = TypeVar("Body", bound=GossipMessage)
 RegisterListener = Callable[[PeerId, str, GossipMessage | None], None]
 """Called as ``listener(author, kind, body)``. ``body`` is None if the register was dropped."""
 
@@ -281,7 +277,9 @@ class RegisterTable:
         entry = self._entries.get(register_key(author, kind))
         return entry.envelope.register if entry is not None else None
 
-    def verified(self, packed: bytes, body_type: type[Body]) -> tuple[PeerId, Body] | None:
+    def verified[Body: GossipMessage](
+        self, packed: bytes, body_type: type[Body]
+    ) -> tuple[PeerId, Body] | None:
         """Verify a register without storing it or checking its age. Return its author and body, or None if invalid."""
         try:
             envelope = decode_envelope(packed)
@@ -300,7 +298,7 @@ class RegisterTable:
         entry = self._entries.get(register_key(author, kind))
         return entry.envelope.packed if entry is not None else None
 
-    def body_of(self, author: PeerId, kind: str, body_type: type[Body]) -> Body | None:
+    def body_of[Body: GossipMessage](self, author: PeerId, kind: str, body_type: type[Body]) -> Body | None:
         entry = self._entries.get(register_key(author, kind))
         if entry is None:
             return None

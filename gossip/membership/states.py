@@ -1,7 +1,5 @@
 """What the ``state`` of a heartbeat says, unless it is the hash of a one-byte run's weights."""
 
-from __future__ import annotations
-
 from gossamer.gossip.membership.messages import Heartbeat
 
 PAUSED, STALE, STUCK = b"paused", b"stale", b"stuck"

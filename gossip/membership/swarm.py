@@ -1,11 +1,9 @@
 """The shared context through which a node's components communicate with the other members of a run."""
 
-from __future__ import annotations
-
 import random
 import types
 from collections.abc import Awaitable, Callable, Collection, Mapping
-from typing import Any, TypeVar
+from typing import Any
 
 import msgspec
 import trio
@@ -17,8 +15,6 @@ from gossamer.gossip.reputation import PeerReputation
 from gossamer.p2p.identity.keys import Signer
 from gossamer.p2p.streams.rpc import call, serve_calls
 from gossamer.p2p.transport import PeerId, PeerSet, ProtocolName, Transport
-
-T = TypeVar("T")
 
 SPEED_TOLERANCE = 3.0
 """Members whose uplinks differ by less than this factor share the work of the fastest."""
@@ -89,7 +85,7 @@ class Swarm:
             if not member.overdue and member.state != "left" and not self.reputation.is_blocked(member.peer)
         }
 
-    async def call(
+    async def call[T](
         self,
         peer: PeerId,
         protocol: ProtocolName,

@@ -1,7 +1,5 @@
 """What the parts of one node's ``Merger`` share."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from gossamer.gossip.membership.swarm import Swarm

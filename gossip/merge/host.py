@@ -1,7 +1,5 @@
 """The interfaces between the merge protocol and the node that runs it."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Sequence
 from typing import Protocol
 

@@ -3,8 +3,6 @@
 Every wait has a deadline. Without a quorum nothing is committed, ``problem`` says why, and the node keeps training.
 """
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 from collections.abc import Callable, Collection

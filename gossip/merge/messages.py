@@ -4,8 +4,6 @@ In Paxos terms, MergeCall is *prepare*, MergeOffer is *promise*, MergeAccept is 
 *accepted*. The all-reduce (MergePlan, MergeResults) runs between the two phases and produces the value to propose.
 """
 
-from __future__ import annotations
-
 from typing import Annotated, Literal
 
 import msgspec

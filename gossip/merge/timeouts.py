@@ -4,8 +4,6 @@ A transfer is not judged against a fixed deadline, but against those of the othe
 a merge longer, whereas a single member that is much slower than the majority is left for a later merge.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import math
 import statistics

@@ -1,7 +1,5 @@
 """Messages of the presence protocol."""
 
-from __future__ import annotations
-
 from typing import Annotated
 
 from msgspec import Meta

@@ -1,7 +1,5 @@
 """Validation of display names, both for this node's own setting and for every name received from a peer."""
 
-from __future__ import annotations
-
 import unicodedata
 
 NAME_CHARS_MAX = 32

@@ -4,8 +4,6 @@ A peer reports only its own state, over an authenticated connection, so nothing 
 protocol works before a node has its model, when it does not yet send heartbeats.
 """
 
-from __future__ import annotations
-
 import hmac
 import math
 from collections.abc import Callable, Collection

@@ -4,8 +4,6 @@ A node waits for the number of members that its user chose, or else for the numb
 Once any member has started, all members start and never wait again.
 """
 
-from __future__ import annotations
-
 import msgspec
 from msgspec.structs import replace
 

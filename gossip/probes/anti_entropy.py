@@ -4,8 +4,6 @@ This repairs whatever ``gossip.probes.broadcast`` failed to deliver. It runs aft
 whenever a peer turns out to hold something that this node does not. Nothing is sent unrequested.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 from weakref import WeakValueDictionary

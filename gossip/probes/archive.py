@@ -8,8 +8,6 @@ before it is pushed until a segment does, and an author that cannot read that fi
 Batches are opaque here, and every write is atomic.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Sequence
 from typing import Annotated, Any

@@ -3,8 +3,6 @@
 A node that is unsure where its log ended starts a new one, so an honest node never forks a log.
 """
 
-from __future__ import annotations
-
 import random
 
 from gossamer.gossip.probes.archive import ProbeArchive

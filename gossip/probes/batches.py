@@ -4,8 +4,6 @@ Validity is a pure function of a batch, its predecessor and the run, so a batch 
 or at none. A batch's *name* is its hash. Its *clock* is the number of probes that its author had applied.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from enum import StrEnum
 

@@ -8,8 +8,6 @@ A lost batch is detected when its successor arrives, or from the version vectors
 (``heard_digest``). ``gossip.probes.anti_entropy`` then fetches it.
 """
 
-from __future__ import annotations
-
 from collections import Counter, deque
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field

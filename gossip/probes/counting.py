@@ -6,8 +6,6 @@
   ``opening_cost`` probes do, minus ``reach``. So an author cannot evade its share by opening new logs.
 """
 
-from __future__ import annotations
-
 import heapq
 from collections.abc import Mapping, Sequence
 

@@ -1,7 +1,5 @@
 """One probe log as a node holds it: a gapless chain of batches, and how many of them count."""
 
-from __future__ import annotations
-
 import struct
 from dataclasses import dataclass, field
 

@@ -10,8 +10,6 @@ Two nodes merge their logs by offering each other what they hold. That is commut
 the logs are a CRDT with a deterministic view (Shapiro et al., "Conflict-free replicated data types", SSS 2011).
 """
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Iterable, Iterator, Sequence
 

@@ -1,7 +1,5 @@
 """The messages of one-byte mode: signed, hash-chained batches of probes, and the protocols that replicate them."""
 
-from __future__ import annotations
-
 from typing import Annotated
 
 import msgspec

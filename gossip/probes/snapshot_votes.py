@@ -11,8 +11,6 @@ After a network partition, nodes switch to the snapshot with the most probes amo
 members support. A smaller side switches to the snapshot that two thirds support.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Collection, Iterator
 

@@ -5,12 +5,10 @@ commutative and idempotent: members agree once they have seen the same ones, and
 changes nothing. A decision counts only if its author is in the spec, or was appointed by an earlier one.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import dataclass, replace
 from functools import cached_property
-from typing import Generic, NamedTuple, TypeVar
+from typing import NamedTuple
 
 from gossamer.common.cbor import encode
 from gossamer.common.errors import GossamerError
@@ -31,14 +29,12 @@ from gossamer.p2p.transport import PeerId
 
 PURPOSE = "gossamer/decision/1"
 
-C = TypeVar("C", BlockPeers, EndRun, RollBack, CancelRollBack, LimitPace)
-
 
 class ForgedDecision(GossamerError):
     """A decision was not signed for this run by the steward that it names."""
 
 
-class InForce(NamedTuple, Generic[C]):
+class InForce[C: (BlockPeers, EndRun, RollBack, CancelRollBack, LimitPace)](NamedTuple):
     choice: C
     decision: Decision
 
@@ -71,7 +67,9 @@ class Decisions:
     def rollback(self) -> InForce[RollBack] | None:
         return self.latest(RollBack)
 
-    def latest(self, kind: type[C]) -> InForce[C] | None:
+    def latest[C: (BlockPeers, EndRun, RollBack, CancelRollBack, LimitPace)](
+        self, kind: type[C]
+    ) -> InForce[C] | None:
         for decision in self.entries:
             if isinstance(decision.choice, kind):
                 return InForce(decision.choice, decision)

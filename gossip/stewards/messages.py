@@ -1,7 +1,5 @@
 """The decisions that a steward can sign. They have no floats, which would make every merge record slower to encode."""
 
-from __future__ import annotations
-
 from typing import Annotated
 
 from msgspec import UNSET, Meta, UnsetType

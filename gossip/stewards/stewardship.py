@@ -4,8 +4,6 @@ A node sends its decisions to each connected member, once per connection and aga
 what the other side knows, so a steward need not stay online.
 """
 
-from __future__ import annotations
-
 import contextlib
 import math
 from collections.abc import Callable, Iterable

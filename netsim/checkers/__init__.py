@@ -1,7 +1,5 @@
 """Invariant checkers, which observe a simulated swarm from outside and report safety and liveness violations."""
 
-from __future__ import annotations
-
 from gossamer.netsim.checkers.base import Checker, MachineView, ReportFailure, WorldView
 from gossamer.netsim.checkers.bounds import Bounded, Leaks, task_census
 from gossamer.netsim.checkers.branches import Combinations, ForkChoice

@@ -3,13 +3,11 @@
 A checker must never await, draw random numbers or raise into the node. Its own bugs are reported as failures.
 """
 
-from __future__ import annotations
-
 import functools
 import inspect
 import traceback
 from collections.abc import Awaitable, Callable, Iterator, Sequence
-from typing import Any, ClassVar, Concatenate, Generic, ParamSpec, Protocol, TypeAlias, TypeVar, overload
+from typing import Any, ClassVar, Concatenate, Protocol, overload
 
 import trio
 
@@ -31,10 +29,8 @@ FAILURES_MAX = 20
 """The most failures that one checker reports per seed. The first ones are the informative ones."""
 WHAT_CHARS_MAX = 500
 
-P = ParamSpec("P")
-R = TypeVar("R")
 
-Done: TypeAlias = Callable[[R], None]
+type Done[R] = Callable[[R], None]
 """Called with a call's return value. Not called if the call raised or was cancelled."""
 
 
@@ -120,7 +116,7 @@ class Checker(Protocol):
         """Return the metrics that this checker has measured, after ``finished``."""
 
 
-class Hook(Generic[P, R]):
+class Hook[**P, R]:
     """Adds one observer to a bound method with parameters ``P`` and result ``R``, which is awaited if it is async.
 
     The method and the observer are passed in separate calls because mypy does not compare their signatures
@@ -261,9 +257,9 @@ class BaseChecker:
         return number is not None and self.world.machines[number].honest
 
     @overload
-    def hook(self, method: Callable[P, Awaitable[R]]) -> Hook[P, R]: ...
+    def hook[**P, R](self, method: Callable[P, Awaitable[R]]) -> Hook[P, R]: ...
     @overload
-    def hook(self, method: Callable[P, R]) -> Hook[P, R]: ...
+    def hook[**P, R](self, method: Callable[P, R]) -> Hook[P, R]: ...
     def hook(self, method: Callable[..., Any]) -> Hook[..., Any]:
         return Hook(method, self._report_checker_bug)
 

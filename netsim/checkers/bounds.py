@@ -1,7 +1,5 @@
 """Resource checkers: ``bounded`` (S6) for a process's tables, streams, tasks and pins, and ``leaks`` for its exit."""
 
-from __future__ import annotations
-
 import contextlib
 import math
 from collections import Counter

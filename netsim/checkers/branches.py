@@ -1,7 +1,5 @@
 """The ``combinations`` and ``fork-choice`` checkers: what becomes of two branches when their members meet."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 
 import numpy as np

@@ -1,7 +1,5 @@
 """The ``conservation`` checker: a member's merged contributions and its unmerged progress add up to its steps."""
 
-from __future__ import annotations
-
 import math
 from collections import defaultdict, deque
 from collections.abc import Callable, MutableMapping

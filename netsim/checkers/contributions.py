@@ -1,7 +1,5 @@
 """The contributions to merges that checkers have observed, and a reference implementation of their average."""
 
-from __future__ import annotations
-
 import functools
 import itertools
 from collections import OrderedDict, deque

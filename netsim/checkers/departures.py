@@ -1,7 +1,5 @@
 """The ``departures`` checker: a clean stop shrinks the quorum without ever allowing two records in one round."""
 
-from __future__ import annotations
-
 import trio
 
 from gossamer.gossip.membership.messages import Heartbeat

@@ -1,7 +1,5 @@
 """The ``checkpoints`` checker (S5): durable checkpoints survive every stop, and restarts resume from them."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass, field
 

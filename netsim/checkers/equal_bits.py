@@ -1,7 +1,5 @@
 """The ``equal-bits`` checker: members that hold the same merge record hold bit-identical global weights."""
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from itertools import pairwise
 

@@ -1,7 +1,5 @@
 """The ``exact-average`` checker: recomputes in numpy the average that nodes compute in torch from blobs."""
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from collections.abc import Callable, Sequence
 

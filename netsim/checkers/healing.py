@@ -1,7 +1,5 @@
 """The base class of the checkers that measure how long a swarm takes to recover."""
 
-from __future__ import annotations
-
 from typing import ClassVar
 
 from gossamer.netsim.checkers.base import BaseChecker, ReportFailure, WorldView

@@ -1,7 +1,5 @@
 """The ``lost-work`` checker: the steps of an honest, running member end up in a committed merge."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 import trio

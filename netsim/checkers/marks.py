@@ -1,7 +1,5 @@
 """The ``marks`` checker: the final model contains every step, judged by the weights and not by the nodes' counters."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Callable
 

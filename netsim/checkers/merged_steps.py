@@ -1,7 +1,5 @@
 """Which steps each record has merged, judged by the bytes that it names and not by its token counts."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import dataclass, field, replace
 

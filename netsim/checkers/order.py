@@ -1,7 +1,5 @@
 """The ``monotonic`` and ``agreement`` checkers: counters, the merge chain and Paxos votes never go backwards."""
 
-from __future__ import annotations
-
 import math
 from collections import OrderedDict, defaultdict, deque
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """The ``rebase`` checker: after a merge, the live weights are the global weights plus the progress made since."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import torch

@@ -1,7 +1,5 @@
 """All records that honest members have stored, on every branch, with a count of their tokens that is not the nodes'."""
 
-from __future__ import annotations
-
 import statistics
 from collections import Counter, defaultdict
 from collections.abc import Iterator

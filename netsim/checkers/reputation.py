@@ -1,7 +1,5 @@
 """The ``honest-not-banned`` checker: the reputation system never mistakes an honest member for an attacker."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

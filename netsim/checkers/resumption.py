@@ -1,7 +1,5 @@
 """The ``resumption`` checker: members that are together again train, without any command."""
 
-from __future__ import annotations
-
 from gossamer.netsim.checkers.base import BaseChecker, ReportFailure, WorldView, is_fault_free
 
 IDLE_S_MAX = 900.0

@@ -1,7 +1,5 @@
 """The ``shared-head`` checker: members that can reach each other do not stay on different branches."""
 
-from __future__ import annotations
-
 from gossamer.netsim.checkers.base import ReportFailure, WorldView, is_fault_free, short_hash
 from gossamer.netsim.checkers.healing import HealingChecker
 

@@ -1,7 +1,5 @@
 """Liveness checkers: once faults stop, members see each other, merge, and converge."""
 
-from __future__ import annotations
-
 import math
 
 import trio

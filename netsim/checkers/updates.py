@@ -4,8 +4,6 @@ It verifies the contents of the update that ``exact-average`` applies. Quantizat
 next sum, so it also tracks each incarnation's error-feedback residuals.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Sequence
 

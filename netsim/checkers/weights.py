@@ -1,7 +1,5 @@
 """The ``finite`` (S3) and ``hashes`` (S1) checkers: weights are always finite, and blobs match their hashes."""
 
-from __future__ import annotations
-
 import numpy as np
 import torch
 

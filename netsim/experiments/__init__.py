@@ -4,8 +4,6 @@ An experiment is a scenario with variants. Its criterion takes the results of al
 reports whether the finding was reproduced, with the supporting figures.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 
 from gossamer.netsim.experiments import disruption, mergeability, mixing_rates, vanishing_variance

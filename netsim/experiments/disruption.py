@@ -6,8 +6,6 @@ the difference between removing the ``hubs`` of a Barabasi-Albert graph and remo
 graph that stays connected.
 """
 
-from __future__ import annotations
-
 import re
 import statistics
 from collections.abc import Mapping, Sequence

@@ -4,8 +4,6 @@ See arXiv 2507.06542. Variants are named ``start=S p=P``. S says whether nodes s
 shared weights, and P is the probability that a scheduled exchange takes place.
 """
 
-from __future__ import annotations
-
 import re
 import statistics
 from collections.abc import Sequence

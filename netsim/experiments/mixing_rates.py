@@ -6,8 +6,6 @@ once per round, but they often pull values that were already mixed in that round
 Gauss-Seidel iteration does compared with Jacobi.
 """
 
-from __future__ import annotations
-
 import math
 import re
 from collections.abc import Sequence

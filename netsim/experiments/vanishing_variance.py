@@ -5,8 +5,6 @@ Averaging independently initialized networks shrinks their weights (Tian, Al-Ars
 ``corrected``.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 

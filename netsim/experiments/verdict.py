@@ -3,8 +3,6 @@
 Criteria look variants up by name and must tolerate missing ones, because an experiment's small form omits some.
 """
 
-from __future__ import annotations
-
 import math
 import statistics
 from collections.abc import Sequence

@@ -4,8 +4,6 @@ Data is loaded once per process and split among the machines. Machines that join
 initial ones.
 """
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Sequence
 

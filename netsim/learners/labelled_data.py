@@ -5,8 +5,6 @@ symmetric Dirichlet distribution from which each machine draws its class mix. 10
 leaves a machine with about three classes out of ten.
 """
 
-from __future__ import annotations
-
 import functools
 import random
 from dataclasses import replace

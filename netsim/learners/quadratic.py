@@ -16,8 +16,6 @@ equal variance, and their biases and norms start equal. Small tensors never pass
 members would reject each other's values.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import dataclass
 from functools import lru_cache
@@ -325,7 +323,7 @@ def _offset(layout: ParameterLayout, problem: QuadraticProblem, run: bytes, part
         [np.full(span.stop - span.start, span.kind == "weight") for span in layout.spans]
     )
     offset = _part_draw(layout.total, run, number) - _mean_part_draw(layout.total, run, parts)
-    return (problem.heterogeneity * heterogeneous * offset).astype(np.float32)
+    return np.asarray(problem.heterogeneity * heterogeneous * offset, np.float32)
 
 
 def _part_draw(size: int, run: bytes, number: int) -> Doubles:

@@ -1,7 +1,5 @@
 """A quadratic that can be made to diverge, for simulating loss spikes and their repair."""
 
-from __future__ import annotations
-
 import math
 
 import numpy as np

@@ -4,8 +4,6 @@ Each choice has its own RNG, derived from the seed and a name, so adding a machi
 the other choices. All functions are pure.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import math
 import random

@@ -1,7 +1,5 @@
 """Gives a scenario the run that users get for a job, from the same functions as the planner."""
 
-from __future__ import annotations
-
 from msgspec import UNSET
 from msgspec.structs import replace
 

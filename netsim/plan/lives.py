@@ -1,7 +1,5 @@
 """Draws whether a seed's founder leaves for good, and the hours in which every machine is off. No I/O."""
 
-from __future__ import annotations
-
 import math
 import random
 from collections.abc import Sequence

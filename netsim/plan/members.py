@@ -1,7 +1,5 @@
 """Draws how many members a seed has, which of them join late, and which share a router. All functions are pure."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace

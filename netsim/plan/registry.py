@@ -3,8 +3,6 @@
 This module checks scenarios only against their schema. ``netsim.plan.validation`` checks whether they can run.
 """
 
-from __future__ import annotations
-
 import re
 import tomllib
 from collections.abc import Iterable, Mapping

@@ -1,7 +1,5 @@
 """Draws the members' daily shifts, and finds the periods in which timers may be coalesced. All functions are pure."""
 
-from __future__ import annotations
-
 import itertools
 import random
 from collections.abc import Iterable, Iterator, Sequence

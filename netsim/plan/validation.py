@@ -3,8 +3,6 @@
 The checks take well under a second. ``netsim.run.runner`` assumes that they have passed.
 """
 
-from __future__ import annotations
-
 import math
 import random
 import re

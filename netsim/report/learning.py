@@ -4,8 +4,6 @@ They never modify a learner. Contraction is measured only if no merge is schedul
 alone. The averaged model's loss is skipped for language models, for which it would cost more than training.
 """
 
-from __future__ import annotations
-
 import math
 import statistics
 from dataclasses import dataclass, field

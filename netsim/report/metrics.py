@@ -1,7 +1,5 @@
 """Periodic samples of a simulated swarm and each seed's summary, collected without affecting any node."""
 
-from __future__ import annotations
-
 import functools
 import math
 import statistics

@@ -1,16 +1,13 @@
 """Read a results file and group its samples for plotting."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import TypeAlias
 
 from gossamer.netsim.results import Event, ResultsError, Sample, SeedResult, read_lines
 from gossamer.netsim.scenario import Scenario
 
-Group: TypeAlias = str
+type Group = str
 """The label of a set of samples drawn in one colour: a variant, a seed, or all seeds."""
 SEEDS_APART_MAX = 5
 """Larger numbers of seeds are drawn as one group."""

@@ -1,14 +1,11 @@
 """Plot a results file over virtual time. The file is streamed, and matplotlib's global state is left alone."""
 
-from __future__ import annotations
-
 import math
 import statistics
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import TypeAlias
 
 import numpy as np
 from matplotlib import rc_context
@@ -37,8 +34,8 @@ INSTANTANEOUS = ("break", "bit-flip", "join", "crash")
 COMMIT = "commit"
 NON_FAULTS = ("start", "stop", "heal", "phase", COMMIT)
 
-_Metric: TypeAlias = Callable[[TimePoint], list[float]]
-Bars: TypeAlias = dict[str, list[tuple[float, float]]]
+type _Metric = Callable[[TimePoint], list[float]]
+type Bars = dict[str, list[tuple[float, float]]]
 """Fault kind -> (start, end) intervals in seconds."""
 
 

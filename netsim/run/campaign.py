@@ -5,8 +5,6 @@ failed, and a dead worker is replaced. Ctrl-C reaches only the parent, which end
 finished seeds.
 """
 
-from __future__ import annotations
-
 import contextlib
 import importlib
 import multiprocessing
@@ -17,7 +15,7 @@ from collections import deque
 from collections.abc import Callable, Sequence
 from multiprocessing.connection import Connection, wait
 from pathlib import Path
-from typing import Any, BinaryIO, Protocol, TypeAlias
+from typing import Any, BinaryIO, Protocol
 
 import msgspec
 
@@ -164,7 +162,7 @@ class _Done(msgspec.Struct, tag=True):
     result: SeedResult
 
 
-_Report: TypeAlias = _Began | _Reached | _Refused | _Done
+type _Report = _Began | _Reached | _Refused | _Done
 
 
 class _OrderedWriter:
@@ -231,7 +229,7 @@ class _Worker:
         assert self.job is not None
         try:
             report: _Report = _REPORTS.decode(self.pipe.recv_bytes())
-        except (EOFError, OSError):
+        except EOFError, OSError:
             self._process.join(EXIT_S_MAX)
             what = _describe_exit(self._process.exitcode)
             return _failed(self.job, "process", what, self._drawn, self._reached_s)

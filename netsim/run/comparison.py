@@ -3,8 +3,6 @@
 Each swarm is really trained, so a run takes as long as training all of its nodes one after another.
 """
 
-from __future__ import annotations
-
 import shutil
 import tempfile
 import time

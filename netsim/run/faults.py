@@ -4,15 +4,12 @@ Each fault undoes itself when its time is up or the safety phase ends. Choices t
 cannot make in advance, because they depend on which machines are up, use the fault's own RNG.
 """
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import math
 import random
 import zlib
 from collections.abc import Callable, Iterator, Sequence
-from typing import TypeAlias
 
 import trio
 
@@ -52,7 +49,7 @@ from gossamer.p2p.transport import PeerId
 
 RecordEvent = Callable[[str, Sequence[int], str, float | None], None]
 """Records an event, given its kind, machines, detail and end time."""
-Degradation: TypeAlias = Slow | Throttle | SlowUplink | DiskFull | DiskSlow
+type Degradation = Slow | Throttle | SlowUplink | DiskFull | DiskSlow
 """A fault that degrades a machine's hardware while it lasts."""
 JOINED_POLL_S = 30.0
 

@@ -1,7 +1,5 @@
 """The liveness phase that ends a seed: faults stop, and a core of machines has to converge and perhaps to finish."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 
 import trio

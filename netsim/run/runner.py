@@ -5,8 +5,6 @@ core must converge. It stops at the first failure, because later ones are usuall
 scenario and seed give the same trace in every process on one machine.
 """
 
-from __future__ import annotations
-
 import contextlib
 import gc
 import math

@@ -1,7 +1,5 @@
 """Train a swarm with production code on a simulated network, and measure its loss, traffic and virtual duration."""
 
-from __future__ import annotations
-
 import random
 from collections import Counter
 from collections.abc import Callable, Sequence

@@ -4,8 +4,6 @@ The single machine is measured in complete runs of several lengths, each with it
 because a run that is stopped halfway has not decayed its rate and understates what one machine can do.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Mapping
 from itertools import pairwise

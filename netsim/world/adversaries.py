@@ -3,8 +3,6 @@
 ``accomplices`` are the peers that an attacker colludes with. It may be filled in after the node is patched.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Sequence
 from functools import partial

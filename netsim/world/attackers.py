@@ -4,8 +4,6 @@ The node otherwise behaves normally under its own identity, so the attack reache
 it can. Checkers and tests define how honest members must respond.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from types import MappingProxyType

@@ -1,7 +1,5 @@
 """Relayed connections: through another member's links, or through a public relay that limits each circuit."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection
 from dataclasses import dataclass, field
 from enum import Enum

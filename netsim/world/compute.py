@@ -5,18 +5,13 @@ each worker runs one call at a time in FIFO order. A call that is cancelled befo
 runs. Waiting uses ``SimClock`` timers, which cost a quarter as much as trio's.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass, field
-from typing import TypeVar
 
 import trio
 
 from gossamer.netsim.world.determinism import SimClock, sim_clock
 from gossamer.node.compute import Worker
-
-T = TypeVar("T")
 
 
 @dataclass(slots=True)
@@ -62,7 +57,7 @@ class SimCompute:
                 left_s = job.due_s - now_s + self._suspended_until(now_s) - job.suspended_s
                 self._schedule(queue, task, max(0.0, left_s) * slowness / before)
 
-    async def run(self, function: Callable[[], T], *, worker: Worker, cost_s: float) -> T:
+    async def run[T](self, function: Callable[[], T], *, worker: Worker, cost_s: float) -> T:
         """Wait for the cost to elapse and then call ``function``, which therefore sees the state at the end."""
         queue = self._workers[worker]
         if queue.busy:

@@ -4,8 +4,6 @@ Streams are the production ``FlowStream``, so flow control, timeouts and errors 
 real network, the frame that opens a stream also proposes its protocol, and data may follow immediately.
 """
 
-from __future__ import annotations
-
 import itertools
 import math
 import random

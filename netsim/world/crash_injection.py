@@ -1,7 +1,5 @@
 """Crash points: run an action, such as a power cut, during the n-th disk operation of a process."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Literal
 

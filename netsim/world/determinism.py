@@ -6,8 +6,6 @@ on trio calling ``_autojump`` when every task is blocked. ``tests/netsim/world/t
 these private names change.
 """
 
-from __future__ import annotations
-
 import contextlib
 import heapq
 import itertools

@@ -9,8 +9,6 @@ With Windows' rules, a file cannot be deleted, or replaced by other contents, wh
 keeps new files from being deleted for a while, and names must be valid on Windows and differ in more than case.
 """
 
-from __future__ import annotations
-
 import errno
 import math
 import random

@@ -4,8 +4,6 @@ They contribute once, so that the voters know them. From then on, they follow th
 validly signed rival in which all voters are absent and the run has ended.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Awaitable, Callable, Sequence
 

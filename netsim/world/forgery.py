@@ -1,9 +1,7 @@
 """Tools for making a real node faulty: replace one of its methods, or forge the values that it contributes."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Sequence
-from typing import Concatenate, ParamSpec, TypeAlias, TypeVar
+from typing import Concatenate
 
 import torch
 from msgspec.structs import replace
@@ -20,13 +18,13 @@ from gossamer.training.layout import TensorSpan
 from gossamer.training.outer.partitions import Partitions
 from gossamer.training.outer.state import outer_optimizer_of
 
-P = ParamSpec("P")
-R = TypeVar("R")
-Forge: TypeAlias = Callable[[Tensor, Sequence[TensorSpan]], Tensor]
+type Forge = Callable[[Tensor, Sequence[TensorSpan]], Tensor]
 """Maps a fragment and its tensor spans to the forged values. May modify the fragment in place."""
 
 
-def override(method: Callable[P, R], replacement: Callable[Concatenate[Callable[P, R], P], R]) -> None:
+def override[**P, R](
+    method: Callable[P, R], replacement: Callable[Concatenate[Callable[P, R], P], R]
+) -> None:
     """Make calls of the bound ``method`` run ``replacement(honest, ...)``, where ``honest`` is the original."""
     replace_method(method, lambda _, /, *args, **kwargs: replacement(method, *args, **kwargs))
 

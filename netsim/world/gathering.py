@@ -1,7 +1,5 @@
 """Starts members together, as ``--wait-for`` does, so that all of them vote on the first merge."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import AsyncIterator, Sequence
 

@@ -1,13 +1,11 @@
 """Models of the physical network: latency, shared bandwidth and network partitions."""
 
-from __future__ import annotations
-
 import math
 import zlib
 from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass, field
-from typing import Any, TypeAlias
+from typing import Any
 
 from gossamer.common.limits import Limits
 from gossamer.netsim.world.determinism import SimClock
@@ -30,7 +28,7 @@ class LinkModel:
     """The path's bandwidth per connection, independent of the access links at both ends."""
 
 
-_Queued: TypeAlias = tuple[int, Callable[..., None], tuple[Any, ...], bool]
+type _Queued = tuple[int, Callable[..., None], tuple[Any, ...], bool]
 """A frame's size, the callback and arguments to run once it has been transmitted, and whether it overtakes."""
 
 
@@ -102,7 +100,7 @@ class AccessLink:
             self._next()
 
 
-PartOf: TypeAlias = Callable[[PeerId], int | None]
+type PartOf = Callable[[PeerId], int | None]
 """Maps a peer, even one that joins later, to its side of a network partition. None means it is unaffected."""
 
 

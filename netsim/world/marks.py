@@ -4,8 +4,6 @@ These weights start at zero, and no gradient moves them. Averaging shrinks a mar
 A step sets its mark in every partition. Partitions that are too small for all marks share them within their shard.
 """
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Sequence
 

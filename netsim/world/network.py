@@ -6,8 +6,6 @@ exist above TCP, so a bad link is a slow one, and a network partition is a silen
 ``Limits.peer_silence_s``.
 """
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import math

@@ -1,7 +1,5 @@
 """Capture logged errors. Any of them fails the seed, because no behaviour of a peer or a disk should cause one."""
 
-from __future__ import annotations
-
 import contextlib
 import logging
 from collections.abc import Callable, Iterator

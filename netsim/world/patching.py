@@ -1,17 +1,12 @@
 """Patch methods and functions by reference, not by name, so that mypy checks signatures and renames find them."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Callable, Iterator
 from types import MethodType, ModuleType
-from typing import Concatenate, ParamSpec, TypeVar
-
-P = ParamSpec("P")
-R = TypeVar("R")
+from typing import Concatenate
 
 
-def replace_method(method: Callable[P, R], replacement: Callable[Concatenate[object, P], R]) -> None:
+def replace_method[**P, R](method: Callable[P, R], replacement: Callable[Concatenate[object, P], R]) -> None:
     """Replace a bound ``method`` on its own object only. ``replacement`` receives that object first.
 
     The result is a bound method again, so replacements can be stacked. Callers that saved a reference to
@@ -29,7 +24,7 @@ def replace_method(method: Callable[P, R], replacement: Callable[Concatenate[obj
 
 
 @contextlib.contextmanager
-def replace_function(
+def replace_function[**P, R](
     function: Callable[P, R], replacement: Callable[P, R], *modules: ModuleType
 ) -> Iterator[None]:
     """Within the block, replace ``function`` in each of ``modules``. Raises LookupError if one does not have it."""

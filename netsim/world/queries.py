@@ -4,8 +4,6 @@ Tests and benchmarks ask them here, so that they do not depend on how a node's p
 instead of machines, because a node can still answer after its process has ended.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Collection, Iterable
 

@@ -4,8 +4,6 @@ A scaled blob is its *content* followed by zeros. Addresses, quotas and transfer
 files hold only the content, which is also all that the merge arithmetic sees.
 """
 
-from __future__ import annotations
-
 from functools import lru_cache
 
 from blake3 import blake3

@@ -5,8 +5,6 @@ body. The results are immutable, so members share them; otherwise a thousand mem
 heartbeats. Every receiver still decodes all other messages and validates every register and its signature.
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 from collections.abc import Callable, Iterator

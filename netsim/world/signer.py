@@ -4,8 +4,6 @@ A signature is a hash under a key that every machine knows. That is enough to te
 verify, and that tampered messages are rejected. To test forgery, use ``p2p.identity.keys.Identity``.
 """
 
-from __future__ import annotations
-
 import functools
 
 from blake3 import blake3

@@ -4,13 +4,11 @@ Every graph is connected, and is determined by its name, its size and the RNG st
 member pulls from its ``neighbours``.
 """
 
-from __future__ import annotations
-
 import math
 import random
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import Any, NoReturn, TypeAlias
+from typing import Any, NoReturn
 
 import networkx as nx
 
@@ -18,7 +16,7 @@ from gossamer.common.errors import GossamerError
 
 DRAWS_MAX = 100
 
-Graph: TypeAlias = tuple[tuple[int, ...], ...]
+type Graph = tuple[tuple[int, ...], ...]
 """The neighbours of each member, in ascending order."""
 
 

@@ -1,7 +1,5 @@
 """The trace of a simulation: a hash of all deliveries and events in order. Equal hashes mean identical runs."""
 
-from __future__ import annotations
-
 import json
 import struct
 from typing import TextIO

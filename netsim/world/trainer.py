@@ -1,7 +1,5 @@
 """A simulated trainer process, which the node drives through the production handle and commands."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from concurrent.futures import Future
 from functools import partial

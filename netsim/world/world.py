@@ -1,7 +1,5 @@
 """A simulated world: production nodes on simulated machines, in virtual time and determined by one seed."""
 
-from __future__ import annotations
-
 import contextlib
 import random
 import time

@@ -1,7 +1,5 @@
 """Reads base model references from a run spec, and builds the spec of a run that starts from a given model."""
 
-from __future__ import annotations
-
 import dataclasses
 from collections.abc import Callable
 from functools import partial

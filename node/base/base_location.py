@@ -3,8 +3,6 @@
 A node may be restarted without ``--base``, and a stopped node has no flags at all.
 """
 
-from __future__ import annotations
-
 import os
 from contextlib import suppress
 from pathlib import Path

@@ -5,8 +5,6 @@ cache, a new draw of random weights, and then the hub and other members. Whateve
 must match the hashes in the spec.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass, replace

@@ -1,7 +1,5 @@
 """Chooses how to run a model on this machine, given the node's settings."""
 
-from __future__ import annotations
-
 import contextlib
 from dataclasses import replace
 from pathlib import Path

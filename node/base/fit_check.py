@@ -4,8 +4,6 @@ The planner runs in a process of its own, with a time limit. It builds a model f
 caller should neither import the model's libraries nor occupy GPU memory.
 """
 
-from __future__ import annotations
-
 import sys
 
 import msgspec

@@ -1,7 +1,5 @@
 """Estimates the memory of a member's processes, including what they need before they hold any weights."""
 
-from __future__ import annotations
-
 from gossamer.node.estimates.member_needs import Footprint
 from gossamer.training.devices.capabilities import DeviceCapabilities
 from gossamer.training.inner.memory.memory_estimate import host_memory_needed, memory_needed, swarm_bytes

@@ -1,7 +1,5 @@
 """Inspects a Hugging Face model without downloading its weights, in order to write a run spec for it."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field, replace
 from functools import cached_property, partial
 from pathlib import Path

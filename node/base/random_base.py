@@ -3,8 +3,6 @@
 The founder pins their hashes in the spec. Other members draw them again, and download only segments that differ.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from pathlib import Path
 

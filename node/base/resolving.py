@@ -1,7 +1,5 @@
 """Completes a founder's run spec with the hashes of its base model."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from gossamer.node.base.base import spec_based_on

@@ -1,7 +1,5 @@
 """Chooses the merge that is a run's model, for exports, chat, the result and continuations. No I/O."""
 
-from __future__ import annotations
-
 from gossamer.gossip.merge.history.chain import MergeChain
 from gossamer.gossip.merge.rules.record import repairs_of, restored_height, rollback_height_of
 from gossamer.node.curve.history import BestMerge, Curve

@@ -4,8 +4,6 @@ Every point is measured on the same sample, so two points are compared block by 
 that comes from a few tokens, or that is small or brief, is treated as noise.
 """
 
-from __future__ import annotations
-
 import math
 import statistics
 

@@ -1,7 +1,5 @@
 """When a point of the held-out curve is due, and how the losses of the sample become one. No I/O."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 

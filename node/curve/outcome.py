@@ -1,7 +1,5 @@
 """The losses of a one-byte run with adapters on all held-out data. Other runs keep these with their last merge."""
 
-from __future__ import annotations
-
 import msgspec
 
 from gossamer.gossip.stored_file import HASHED_JSON, StoredFile

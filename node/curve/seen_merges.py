@@ -1,7 +1,5 @@
 """Remembers which weights each adopted merge had, so that no member can pass off others as an earlier merge."""
 
-from __future__ import annotations
-
 import contextlib
 
 from blake3 import blake3

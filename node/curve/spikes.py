@@ -4,8 +4,6 @@ A spike is a rise of both the held-out loss and the training loss that is large 
 held-out loss, and a stretch of hard data raises only the training loss.
 """
 
-from __future__ import annotations
-
 import msgspec
 from msgspec.structs import replace
 

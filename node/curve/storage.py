@@ -5,8 +5,6 @@ are durable before ``curve.json`` refers to them, and the old ones are deleted l
 a best merge that matches the curve.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 
 from torch import Tensor

@@ -1,7 +1,5 @@
 """Words the warning about a rising held-out loss, which has either of two causes. No I/O."""
 
-from __future__ import annotations
-
 from gossamer.node.curve.history import Curve
 from gossamer.node.status import CurvePoint
 

@@ -1,12 +1,11 @@
 """Who may enter a node's run: loads and stores the key of a private swarm, and keeps runs for friends unlisted."""
 
-from __future__ import annotations
-
 import contextlib
 from pathlib import Path
 
 from gossamer.common.errors import SwarmKeyError
 from gossamer.common.system import shell
+from gossamer.common.system.files import exists
 from gossamer.node.home.config import ConfigError, NodeConfig
 from gossamer.p2p.identity.swarm_key import SwarmKey
 from gossamer.training.spec.defaults import is_for_strangers
@@ -19,7 +18,7 @@ def load_swarm_key(file: Path) -> SwarmKey | None:
     if key is not None:
         with contextlib.suppress(OSError):  # A full disk should not prevent startup.
             mark.touch(mode=0o600)
-    elif mark.exists():
+    elif exists(mark):
         raise SwarmKeyError(
             f"{file} is missing",
             why="this swarm is private, and running without its key would let any peer connect",
@@ -34,7 +33,7 @@ def load_swarm_key(file: Path) -> SwarmKey | None:
 
 def open_swarm(file: Path) -> None:
     """Let a run start without the key ``file``, even if it once had one. Raises ConfigError while the key exists."""
-    if file.exists():
+    if exists(file):
         raise _already_private(file, "leave out --no-private")
     _mark_of(file).unlink(missing_ok=True)
 

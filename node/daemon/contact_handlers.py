@@ -1,7 +1,5 @@
 """Control-socket handlers shared by training nodes and rendezvous peers."""
 
-from __future__ import annotations
-
 import abc
 from collections.abc import Callable
 from typing import Any

@@ -4,8 +4,6 @@ The order matters: lock the home, load the keys, claim the ports by opening the 
 socket, start port mapping and LAN discovery, and then get the spec, from peers if only its hash is known.
 """
 
-from __future__ import annotations
-
 import contextlib
 import random
 import time
@@ -13,7 +11,6 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iter
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
-from typing import TypeVar
 
 import structlog
 import trio
@@ -56,7 +53,6 @@ from gossamer.p2p.transport import PeerId, PeerInfo
 from gossamer.training.spec.models import describe_model
 from gossamer.training.spec.run_spec import RunSpec, canonical_bytes, check_startable, spec_from_bytes
 
-T = TypeVar("T")
 MEMBERS_ASKED_MAX = 16
 
 log = structlog.get_logger()
@@ -296,7 +292,9 @@ def _as_last_run(home: Home, run: bytes) -> Iterator[None]:
         raise
 
 
-async def run_with_status(home: Home, name: str, spec: RunSpec, work: Callable[[], Awaitable[T]]) -> T | None:
+async def run_with_status[T](
+    home: Home, name: str, spec: RunSpec, work: Callable[[], Awaitable[T]]
+) -> T | None:
     """Run ``work`` before a node starts, with its progress in ``gossamer status``. Return None if the user stops it."""
     startup = Startup(name, wall_time_s=wall_time_s)
     startup.run_name = spec.name

@@ -1,7 +1,5 @@
 """The handlers of ``chat`` and ``sample`` on a running node. ``node.model.service`` generates the text."""
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 from collections.abc import AsyncIterator

@@ -1,7 +1,5 @@
 """Control-socket handlers of a training node. Only evaluations and a raw ``sample`` pause training for long."""
 
-from __future__ import annotations
-
 import dataclasses
 from collections.abc import Callable, Mapping
 from functools import partial

@@ -1,7 +1,5 @@
 """Logs what the run will cost a new member, before it downloads any weights or data."""
 
-from __future__ import annotations
-
 from dataclasses import asdict
 
 from gossamer.common.background import in_thread

@@ -1,7 +1,5 @@
 """Starts, serves and stops a daemon. It never imports torch, because a rendezvous does not need it."""
 
-from __future__ import annotations
-
 import os
 import signal
 from collections.abc import Awaitable, Callable, Sequence

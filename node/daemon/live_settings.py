@@ -4,8 +4,6 @@ The settings in ``LIVE_SETTINGS`` apply at once, and a change of any other is re
 restart, a setting that has changed overrides an option of the command line.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 from collections.abc import Callable

@@ -4,8 +4,6 @@ A member counts as ready when its heartbeats arrive, because every release sends
 A paused member does not count, because the others could finish before it takes a step.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Callable, Collection, Iterator, Sequence
 from dataclasses import dataclass

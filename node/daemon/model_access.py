@@ -1,11 +1,9 @@
 """Where a node's commands find the model: in the trainer's process, in the node's own, or nowhere."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from functools import partial
 from pathlib import Path
-from typing import Any, Protocol, TypeVar, cast
+from typing import Any, Protocol, cast
 
 import trio
 from msgspec.structs import replace
@@ -35,14 +33,12 @@ from gossamer.training.layout import ParameterLayout
 from gossamer.training.models.tuning.tuned_model import TunedModel
 from gossamer.training.spec.run_spec import RunSpec, needs_program, run_id
 
-T = TypeVar("T")
-
 
 class ModelAccess(Protocol):
     @property
     def facts(self) -> ModelFacts: ...
 
-    async def ask(self, request: ModelRequest, kind: type[T], weights: Mapping[str, Tensor] = {}) -> T:
+    async def ask[T](self, request: ModelRequest, kind: type[T], weights: Mapping[str, Tensor] = {}) -> T:
         """Return the answer to ``request``, which has the type ``kind``. Raises GossamerError."""
 
 
@@ -85,12 +81,12 @@ class TrainersModel:
         self._trainer = trainer
         self.facts = facts
 
-    async def ask(self, request: ModelRequest, kind: type[T], weights: Mapping[str, Tensor] = {}) -> T:
+    async def ask[T](self, request: ModelRequest, kind: type[T], weights: Mapping[str, Tensor] = {}) -> T:
         spans = self._trainer.layout.spans if weights else ()
         flat = [memory_of(weights[span.name].flatten()) for span in spans]
         try:
             return await in_thread(lambda: self._trainer.link().send(UseModel(request), flat).result(kind))
-        except (TrainerGone, TrainerPaused):
+        except TrainerGone, TrainerPaused:
             if not self._trainer.is_released:
                 raise
         if not isinstance(request, WriteExport):
@@ -106,7 +102,7 @@ class OwnModel:
         self._compute = compute
         self.facts = service.facts
 
-    async def ask(self, request: ModelRequest, kind: type[T], weights: Mapping[str, Tensor] = {}) -> T:
+    async def ask[T](self, request: ModelRequest, kind: type[T], weights: Mapping[str, Tensor] = {}) -> T:
         answer = partial(self._service.answer, request, weights)
         if self._service.needs_training_thread(request):
             return cast(T, await self._compute.run(answer, worker="train", cost_s=0.0))
@@ -126,7 +122,7 @@ class ProgramsModel:
     def facts(self) -> ModelFacts:
         return replace(self._facts, device=self._device())
 
-    async def ask(self, request: ModelRequest, kind: type[T], weights: Mapping[str, Tensor] = {}) -> T:
+    async def ask[T](self, request: ModelRequest, kind: type[T], weights: Mapping[str, Tensor] = {}) -> T:
         if not isinstance(request, WriteExport):
             raise needs_program(self._spec, "has a model that the node cannot run")
         unmerged = await trio.to_thread.run_sync(unmerged_tensors, self._run_folder)

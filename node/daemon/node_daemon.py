@@ -1,7 +1,5 @@
 """The entry point of ``gossamer run``: builds a node from real components and runs it."""
 
-from __future__ import annotations
-
 import gc
 import random
 from collections.abc import Awaitable, Callable

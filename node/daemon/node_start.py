@@ -1,7 +1,5 @@
 """Everything that has been decided about one start of a daemon. ``node/starting/`` makes these decisions."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import KW_ONLY, dataclass, field
 from typing import TYPE_CHECKING, Literal

@@ -1,7 +1,5 @@
 """Tells visitors what joining this node's swarm would involve, and marks its advert once the run has finished."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Callable
 from functools import partial

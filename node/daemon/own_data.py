@@ -1,7 +1,5 @@
 """Checks a member's own files before its node trains on them or shares them."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -9,6 +7,7 @@ import structlog
 
 from gossamer.common.errors import GossamerError
 from gossamer.common.system import shell
+from gossamer.common.system.files import exists
 from gossamer.node.downloads.hub_data import HubName, folder_of
 from gossamer.node.home.config import NodeConfig
 from gossamer.node.home.folder import Home
@@ -53,7 +52,7 @@ class OwnData:
 
     def refuse_protected_records(self) -> None:
         """Raise ProtectedRecords if the run would reveal any, or LedgerError."""
-        if self.spec.privacy or not self.home.privacy_folder.exists():
+        if self.spec.privacy or not exists(self.home.privacy_folder):
             return
         ledger, columns = Ledger(self.home.privacy_folder), Columns.parse(self.config.columns)
         for path in self._paths(with_copies=True):
@@ -90,7 +89,7 @@ class OwnData:
         try:
             folder = folder_of(name) if (name := HubName.of(path)) else path
             return find_files(folder, None if is_copy else self.home.data_folder, report)
-        except (DataError, ImportError):  # Whatever reads the data says what is wrong.
+        except DataError, ImportError:  # Whatever reads the data says what is wrong.
             return []
 
     def _refusal(self, path: Path, file: DataFile, columns: Columns) -> ProtectedRecords:

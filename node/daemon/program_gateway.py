@@ -1,7 +1,5 @@
 """Lets a user's program connect to its node, and keeps it informed about the swarm."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Callable
 from typing import Any

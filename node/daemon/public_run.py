@@ -3,8 +3,6 @@
 The DHT gives only hints, and nothing waits for it. Its traffic counts toward the daily data budget.
 """
 
-from __future__ import annotations
-
 import math
 import random
 from collections.abc import Callable, Sequence

@@ -1,7 +1,5 @@
 """The entry point of ``gossamer run --bootstrap-only``. It never imports torch, so it runs on very small machines."""
 
-from __future__ import annotations
-
 import random
 from functools import partial
 

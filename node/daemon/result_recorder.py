@@ -1,9 +1,6 @@
 """Measures and stores the result of a running node, and adds it to the status."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
-from typing import TypeVar
 
 import structlog
 import trio
@@ -29,8 +26,6 @@ from gossamer.node.result.storage import MEASUREMENTS_FILE, Measurements
 from gossamer.node.status import NodeStatus
 from gossamer.training.chat.examples import Answered
 from gossamer.training.inner.document_losses import DocumentLosses
-
-T = TypeVar("T")
 
 log = structlog.get_logger()
 
@@ -161,7 +156,7 @@ class ResultRecorder:
             for old, new in zip(before, after, strict=False)  # Either model may have run out of time.
         ]
 
-    async def _write(self, file: StoredFile[T], value: T) -> None:
+    async def _write[T](self, file: StoredFile[T], value: T) -> None:
         try:
             await file.write(self._node.runtime.disk, value)
         except OSError as error:

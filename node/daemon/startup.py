@@ -1,7 +1,5 @@
 """Answers control requests while a node starts, so that users can watch and stop it. It never imports torch."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, cast

@@ -1,13 +1,10 @@
 """Starts the built-in trainer's processes, and explains why one has ended."""
 
-from __future__ import annotations
-
 import contextlib
 import signal
 import subprocess
 import threading
 from collections.abc import Callable, Sequence
-from typing import TypeVar
 
 import structlog
 import trio
@@ -27,8 +24,6 @@ from gossamer.node.trainer.protocol import (
     Event,
     Log,
 )
-
-T = TypeVar("T")
 
 MODULE = "gossamer.node.trainer.main"
 CONNECT_S = 300.0
@@ -64,7 +59,7 @@ class TrainerProcess:
                     return
         raise await self._cause_of_death()
 
-    async def ask(self, command: Command, kind: type[T], payload: Sequence[Data] = ()) -> T:
+    async def ask[T](self, command: Command, kind: type[T], payload: Sequence[Data] = ()) -> T:
         """Return the result of ``command``, which may take minutes. Raises GossamerError."""
         if not hasattr(self, "link"):
             await self._connect()

@@ -1,7 +1,5 @@
 """Obtains a node's base model and shared data, and sets up its trainer. The node does not exist yet."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import AbstractContextManager, ExitStack, asynccontextmanager, nullcontext
@@ -9,7 +7,7 @@ from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
 from types import NoneType
-from typing import Any, TypeVar
+from typing import Any
 
 import structlog
 import torch
@@ -87,8 +85,6 @@ from gossamer.training.spec.run_spec import canonical_bytes, run_id
 
 HOLDERS_KNOWN_MAX = 16
 
-S = TypeVar("S")
-T = TypeVar("T")
 
 log = structlog.get_logger()
 
@@ -373,7 +369,7 @@ async def _can_resume_without_start(context: DaemonContext) -> bool:
     return bool(merged) and await Checkpoints(context.disk).load() is not None
 
 
-async def _gather(first: Callable[[], Awaitable[S]], second: Callable[[], Awaitable[T]]) -> tuple[S, T]:
+async def _gather[S, T](first: Callable[[], Awaitable[S]], second: Callable[[], Awaitable[T]]) -> tuple[S, T]:
     """Run both calls concurrently and return their results. A GossamerError in one cancels the other and is raised."""
     failures: list[GossamerError] = []
     results: dict[str, Any] = {}

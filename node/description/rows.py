@@ -1,7 +1,5 @@
 """Everything that users see of a node, as labelled rows. A view decides only where each kind of row goes."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from typing import Literal, NamedTuple
 

@@ -1,7 +1,5 @@
 """Phrases about a node and its run."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Mapping, Sequence
 

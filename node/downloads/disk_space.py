@@ -1,7 +1,5 @@
 """Warns before a download if the disk has room for a base model but not for exporting it."""
 
-from __future__ import annotations
-
 import structlog
 
 from gossamer.common.formatting import format_bytes

@@ -5,8 +5,6 @@ instead, also for the segments that the hub has not delivered. Several segments 
 each is verified and written independently (``node.downloads.files``).
 """
 
-from __future__ import annotations
-
 import math
 from collections import deque
 from collections.abc import Mapping

@@ -8,15 +8,13 @@ before use, and other members are served directly from it as file-backed blobs.
 Reading, hashing and writing run in threads, one segment at a time.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import shutil
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import NamedTuple, TypeAlias
+from typing import NamedTuple
 
 import structlog
 import trio
@@ -50,7 +48,7 @@ class SegmentedFile(NamedTuple):
     """The segments' root hashes in hex, in order."""
 
 
-HashedFile: TypeAlias = SegmentedFile | WeightsFile
+type HashedFile = SegmentedFile | WeightsFile
 
 
 @dataclass(frozen=True, slots=True)

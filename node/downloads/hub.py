@@ -8,15 +8,13 @@ Large files are fetched into the library's cache with plain range requests. The 
 progress cannot be seen on a slow line and which can stall forever, and it would start from zero after a restart.
 """
 
-from __future__ import annotations
-
 import contextlib
 import re
 from collections.abc import Callable, Collection, Generator, Sequence
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import filelock
 import structlog
@@ -41,7 +39,6 @@ READ_BYTES = 1 << 20
 LARGE_FILE_TAG = re.compile(r"[0-9a-f]{64}")
 """The ETag of a large file is its SHA-256. Those of the others are git's shorter hashes."""
 
-T = TypeVar("T")
 
 log = structlog.get_logger()
 
@@ -274,7 +271,7 @@ async def _log_waiting(name: str) -> None:
         log.info("checking the model", activity=True, model=name)  # The wait is over.
 
 
-async def _call_hub(name: str, call: Callable[[], T]) -> T:
+async def _call_hub[T](name: str, call: Callable[[], T]) -> T:
     def explained() -> T:
         try:
             return call()

@@ -6,8 +6,6 @@ contacting the hub, so a node that restarts continues on the same records. For a
 repository's files are downloaded and linked without conversion.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import re

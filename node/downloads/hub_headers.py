@@ -1,7 +1,5 @@
 """Checks the tensors of a model on the Hugging Face hub, by downloading only the headers of its weight files."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Sequence
 from functools import partial

@@ -1,7 +1,5 @@
 """Slices of a data set's split, written as in the datasets library: ``train[:10%]`` or ``train[1000:2000]``."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Iterable, Mapping

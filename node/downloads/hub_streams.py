@@ -3,8 +3,6 @@
 A *listing* in ``HF_HOME`` takes the place of the data. It pins the commit, so a restarted node reads the same files.
 """
 
-from __future__ import annotations
-
 from itertools import accumulate
 from pathlib import Path
 

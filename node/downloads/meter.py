@@ -4,8 +4,6 @@ The command, the planner and the trainers all download, in processes of their ow
 an empty file whose name has the day and the size. The node adds the receipts to its count, and deletes them.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import re
@@ -14,7 +12,6 @@ import uuid
 from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
-from typing import TypeVar
 
 import msgspec
 
@@ -28,8 +25,6 @@ VARIABLE = "_GOSSAMER_HUB_METER"
 """Passes the meter to child processes. Without the underscore, it would be taken for a setting."""
 FOLDER = "hub_receipts"
 _RECEIPT = re.compile(r"(\d{1,9})-(\d{1,18})-\w+", re.ASCII)
-
-T = TypeVar("T")
 
 
 @dataclass(frozen=True, slots=True)
@@ -93,10 +88,10 @@ class HubMeter:
                 if match := _RECEIPT.fullmatch(file.name):
                     yield file, DayTraffic(int(match[1]), bytes_received=int(match[2]))
 
-    def _read(self, name: str, kind: type[T]) -> T | None:
+    def _read[T](self, name: str, kind: type[T]) -> T | None:
         try:
             return msgspec.json.decode((self.state_folder / name).read_bytes(), type=kind)
-        except (OSError, ValueError, msgspec.MsgspecError):
+        except OSError, ValueError, msgspec.MsgspecError:
             return None
 
 

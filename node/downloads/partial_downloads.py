@@ -4,8 +4,6 @@ huggingface_hub gives each attempt its own file and never resumes it. It leaves 
 while a thread is still downloading.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Iterator
 from pathlib import Path

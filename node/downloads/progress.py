@@ -1,7 +1,5 @@
 """Estimates the remaining time of a download, and reports its progress."""
 
-from __future__ import annotations
-
 import contextlib
 import threading
 import time

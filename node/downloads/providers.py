@@ -3,13 +3,10 @@
 Every blob is verified by its hash (``gossip.blobs.fetcher``), so no peer has to be trusted.
 """
 
-from __future__ import annotations
-
 import contextlib
 import math
 import random
 from collections.abc import Collection, Iterable, Sequence
-from typing import TypeVar
 
 import structlog
 import trio
@@ -44,7 +41,6 @@ OTHERS_S = 2.0
 OVERVIEW_S = 5.0
 """An overview only refines an estimate, so a start does not wait long for it."""
 
-M = TypeVar("M", bound=GossipMessage)
 
 log = structlog.get_logger()
 
@@ -141,7 +137,7 @@ class BaseProviders:
         answers = await self._ask_all(OVERVIEW_PROTOCOL, WantOverview(run=self._run), Overview, OVERVIEW_S)
         return max(answers, key=lambda answer: answer.remaining_s is not None, default=None)
 
-    async def _ask_all(
+    async def _ask_all[M: GossipMessage](
         self, protocol: ProtocolName, want: GossipMessage, kind: type[M], timeout_s: float
     ) -> list[M]:
         answers: dict[PeerId, M] = {}

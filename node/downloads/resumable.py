@@ -1,7 +1,5 @@
 """Downloads a large file in a way that survives outages and restarts. Everything here blocks."""
 
-from __future__ import annotations
-
 import contextlib
 import hashlib
 from collections.abc import Callable, Generator

@@ -1,7 +1,5 @@
 """What a starting node downloads, as its progress lines and errors name it."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from gossamer.common.errors import GossamerError

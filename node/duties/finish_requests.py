@@ -5,8 +5,6 @@ step. Every member that sees an agreed deadline makes it its own request and sto
 the members that first asked. In a run with stewards, their decision takes the place of all that.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Collection
 from typing import Protocol

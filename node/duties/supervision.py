@@ -1,7 +1,5 @@
 """Replaces the built-in trainer if it dies while the node runs, and at the end of a pause."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from typing import Protocol
 

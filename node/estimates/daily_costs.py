@@ -1,7 +1,5 @@
 """Estimates what a member of a long run sends and writes in a day. No I/O."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from gossamer.common.formatting import format_bytes

@@ -1,7 +1,5 @@
 """What a run asks of a member's machine, for the founder's plan, a swarm's preview and a first join. No torch."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from gossamer.common.formatting import format_bytes, format_decimal_bytes

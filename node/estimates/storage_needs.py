@@ -1,7 +1,5 @@
 """Sizes the blob store for a run's model, and warns at startup if the disk is too small for it."""
 
-from __future__ import annotations
-
 import contextlib
 import shutil
 from pathlib import Path

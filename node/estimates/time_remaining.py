@@ -5,8 +5,6 @@ evaluations and checkpoints take from training. Anything before the end of a pro
 loading, waiting for members, and the first step itself, which warms up the device.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Sequence
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """Estimates the most that a member of a run sends and writes. Slow links merge less often."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from gossamer.common.formatting import format_bytes, format_decimal_bytes, rough_duration

@@ -5,8 +5,6 @@ run, or over 30 days of a longer one. The interval follows from sizes and the ru
 store and the budget never runs out.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from gossamer.node.estimates.member_needs import FP32_BYTES, Footprint, MemberNeeds

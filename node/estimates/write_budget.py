@@ -4,8 +4,6 @@ A run may write the daily budget for each day that it lasts, and a shorter run m
 intervals follow from sizes and the run's length, so there is no counter to store and the budget never runs out.
 """
 
-from __future__ import annotations
-
 DAY_S = 86_400.0
 DAILY_BYTES_MIN, DAILY_BYTES_MAX, DAILY_BYTES_PER_VALUE = 100 * 10**9, 300 * 10**9, 1000
 """The automatic budget. A large model needs more to merge often, but a typical 1 TB SSD is rated for 330 GB a day."""

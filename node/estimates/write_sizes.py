@@ -1,7 +1,5 @@
 """How many bytes a merge and a checkpoint write. Nodes and the planner use the same figures."""
 
-from __future__ import annotations
-
 from gossamer.common.limits import DEFAULT_LIMITS
 from gossamer.common.size_policy import LARGE_STATE_BYTES, SizePolicy
 from gossamer.gossip.merge.rules.blob_sizes import MergeShape

@@ -1,7 +1,5 @@
 """The forms in which a member can hold a base model, and what a section does if one of them fails."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 
 import torch

@@ -1,7 +1,5 @@
 """What a section of the report returns. The command imports this without torch."""
 
-from __future__ import annotations
-
 from typing import Literal
 
 import msgspec

@@ -1,7 +1,5 @@
 """Describes the system, the libraries and the GPU."""
 
-from __future__ import annotations
-
 import contextlib
 import platform
 from collections.abc import Iterator

@@ -3,8 +3,6 @@
 FOLDER is an empty folder for temporary files.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path

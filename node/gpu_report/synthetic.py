@@ -1,7 +1,5 @@
 """Runs with random weights and random text, which cost as much to train as real ones. Nothing is downloaded."""
 
-from __future__ import annotations
-
 import json
 import random
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Times real steps, and measures their memory, beside the planner's estimates."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Iterator
 from functools import partial

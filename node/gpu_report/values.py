@@ -1,7 +1,5 @@
 """Takes one step of a small model on the GPU, as a node would, and compares it with plain layers on the CPU."""
 
-from __future__ import annotations
-
 import dataclasses
 from collections.abc import Iterator
 from functools import partial

@@ -1,7 +1,5 @@
 """Each member's training loss by step, at a resolution that falls as the run grows. No I/O."""
 
-from __future__ import annotations
-
 import bisect
 from collections.abc import Iterator
 

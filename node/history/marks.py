@@ -1,7 +1,5 @@
 """Each member's weight in the model after earlier merges, to which a rollback or ``--which best`` returns. No I/O."""
 
-from __future__ import annotations
-
 import bisect
 import zlib
 from collections.abc import Mapping

@@ -1,7 +1,5 @@
 """The history of a run as this node saw it, and its file. The file is only informative, so damage is not an error."""
 
-from __future__ import annotations
-
 import heapq
 import re
 

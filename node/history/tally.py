@@ -5,8 +5,6 @@ to fall back on, and recounts from the newest one that is not known to be on an 
 records this node never held are not counted; ``Tally.merges`` says how many are.
 """
 
-from __future__ import annotations
-
 import copy
 import heapq
 

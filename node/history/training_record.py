@@ -1,7 +1,5 @@
 """Converts a run's history, and that of the runs before it, into what the model card shows."""
 
-from __future__ import annotations
-
 import heapq
 from collections.abc import Iterable
 from dataclasses import replace

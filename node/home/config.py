@@ -3,8 +3,6 @@
 Settings are local to one node. Everything that a swarm must agree on is in the run spec instead.
 """
 
-from __future__ import annotations
-
 import ipaddress
 import platform
 import re

@@ -1,7 +1,5 @@
 """Loads settings from config.toml, the environment and command-line flags, in increasing order of precedence."""
 
-from __future__ import annotations
-
 import difflib
 import re
 from collections.abc import Mapping

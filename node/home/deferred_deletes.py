@@ -4,8 +4,6 @@ Windows refuses to delete a file that is mapped or open. Such a file is hidden, 
 process ends first, the file reappears, as a deleted file also may after a power cut.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import os

@@ -8,8 +8,6 @@ Large writes that must be synced anyway use direct I/O if the file system suppor
 through the page cache costs more CPU time than the merge itself and doubles its memory use.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import threading

@@ -5,8 +5,6 @@ and state folders. All folders are private, even if they existed before.
 The system releases the lock however the process dies.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import hashlib
@@ -145,7 +143,7 @@ class Home:
         try:
             with self.translate_errors():
                 run = bytes.fromhex((self.runs_folder / "current").read_text("ascii"))
-        except (FileNotFoundError, ValueError):
+        except FileNotFoundError, ValueError:
             return None
         return run if len(run) == 32 else None
 

@@ -1,7 +1,5 @@
 """The daily hours in which a node trains (``--hours``). No I/O: the time and the time zone are passed in."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable
 from dataclasses import dataclass

@@ -4,8 +4,6 @@ The starting process holds a lock on the file, so a marker left behind by a kill
 cannot replace a file that is held open, so there the reader looks for the process instead.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 from pathlib import Path

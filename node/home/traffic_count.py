@@ -5,8 +5,6 @@ still counts towards the later day. After a larger jump, the stored day is consi
 over to the current day, and back again if the clock returns to it.
 """
 
-from __future__ import annotations
-
 import calendar
 from collections.abc import Iterable
 from datetime import date, timedelta

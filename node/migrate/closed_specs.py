@@ -1,7 +1,5 @@
 """Decodes the specs of closed runs, with the few rules that reading their merges needs."""
 
-from __future__ import annotations
-
 from typing import ClassVar
 
 from msgspec.structs import replace

@@ -4,8 +4,6 @@ That version left out other code pages. A file is therefore read in this way onl
 sharing the file, by the digest in its checkpoint, by the records in its ledger, or by its token cache.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import replace

@@ -5,8 +5,6 @@ of a line only if the line had a space, and compared texts at the ends of their 
 file that begins with a long record.
 """
 
-from __future__ import annotations
-
 import re
 import zlib
 from collections.abc import Iterator

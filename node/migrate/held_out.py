@@ -3,8 +3,6 @@
 The held-out records are pinned once, in today's form. From then on, the run is read like one whose data has changed.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Iterable
 from contextlib import suppress

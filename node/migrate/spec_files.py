@@ -1,7 +1,5 @@
 """Spec files from before the latest recipe. One names the run that it began, and otherwise gets today's defaults."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from pathlib import Path
 

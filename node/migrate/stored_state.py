@@ -1,7 +1,5 @@
 """Reads what releases up to 0.5.0 have stored in place of a checkpoint's account."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from msgspec import UNSET

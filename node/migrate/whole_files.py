@@ -1,7 +1,5 @@
 """Finds the originals of a run that was founded before version 0.7.0, whose listing holds whole files."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Sequence
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Answers chat requests. Shared by a running node and by models that the command line loads itself."""
 
-from __future__ import annotations
-
 import secrets
 from dataclasses import replace
 

@@ -1,7 +1,5 @@
 """Loads a model to chat with when no node holds it: an export, a model on the hub, or a stopped node's result."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any

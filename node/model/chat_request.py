@@ -1,7 +1,5 @@
 """The parameters and replies of a chat or a sample, on the command line or the control socket."""
 
-from __future__ import annotations
-
 from typing import Annotated, Literal
 
 import msgspec

@@ -1,9 +1,6 @@
 """Reads the weights that a command asks for, or else those that are the run's model."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
-from typing import TypeVar
 
 import structlog
 
@@ -11,12 +8,10 @@ from gossamer.common.errors import GossamerError
 from gossamer.node.curve.history import BestMerge
 from gossamer.node.model.weights import ModelKind, WeightsKind
 
-T = TypeVar("T")
-
 log = structlog.get_logger()
 
 
-async def choose_merge(
+async def choose_merge[T](
     which: WeightsKind | None, best: BestMerge | None, read: Callable[[WeightsKind], Awaitable[T]]
 ) -> tuple[WeightsKind, T]:
     """Read ``which``. By default, read the result of ``chosen_best`` if there is one and it is intact."""
@@ -30,7 +25,7 @@ async def choose_merge(
     return "anchor", await read("anchor")
 
 
-async def choose_weights(
+async def choose_weights[T](
     which: ModelKind | None, best: BestMerge | None, read: Callable[[ModelKind], Awaitable[T]]
 ) -> tuple[ModelKind, T]:
     """Like ``choose_merge``, but by default read the live weights if no merge is available."""

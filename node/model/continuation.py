@@ -4,8 +4,6 @@ The weights are stored as a blob, which the new spec identifies by hash. ``node.
 blob when the new run starts in the same home, and joining nodes fetch it from a member.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 from pathlib import Path
 

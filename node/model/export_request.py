@@ -1,7 +1,5 @@
 """The parameters of an export, from the command line or the control socket."""
 
-from __future__ import annotations
-
 from pathlib import PurePath
 from typing import TYPE_CHECKING, Literal
 

@@ -3,8 +3,6 @@
 In a long run, they learn to offset the rounding. After a short one, the original weights tend to be better.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 

@@ -1,7 +1,5 @@
 """Reads the initial weights of a run that stores them, because it continues another run or starts from a file."""
 
-from __future__ import annotations
-
 import torch
 from torch import Tensor
 

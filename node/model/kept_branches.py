@@ -3,8 +3,6 @@
 ``branches.json`` lists them. A file in ``branches/`` is durable before the list names it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 
 import msgspec

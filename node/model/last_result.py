@@ -3,8 +3,6 @@
 It reads the same files as the node would and modifies none of them. No node may be running that run.
 """
 
-from __future__ import annotations
-
 import dataclasses
 from collections.abc import Awaitable, Callable
 from contextlib import closing, suppress

@@ -3,8 +3,6 @@
 Deriving the layout of a Hugging Face model needs transformers, so nodes store it, and a keeper asks a member for it.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections import Counter
 from itertools import pairwise

@@ -4,8 +4,6 @@ Such a spec names no initial weights, so all members derive the same successor. 
 step that it has, and their first merge averages them.
 """
 
-from __future__ import annotations
-
 from gossamer.gossip.discovery.address_book import PATH as PEERS_FILE
 from gossamer.node.home.disk import LocalDisk
 from gossamer.node.home.folder import Home

@@ -1,7 +1,5 @@
 """Finds and loads a model that the user names: an export, any other folder, or a model on the hub."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
@@ -10,6 +8,7 @@ from typing import Any
 import torch
 import trio
 
+from gossamer.common.system.files import exists
 from gossamer.node.base.base import AdaptersOnHub, download_metadata
 from gossamer.node.downloads import hub
 from gossamer.training.models import huggingface
@@ -69,7 +68,7 @@ def _locate(name: str) -> Path:
             why="gossamer loads Hugging Face folders; GGUF files are for llama.cpp and Ollama",
             fix=["export a folder: gossamer export --out FOLDER", "then pass it: --model FOLDER"],
         )
-    if path.exists() or not _is_hub_name(name):
+    if exists(path) or not _is_hub_name(name):
         raise PretrainedError(
             f"{name} is not a folder",
             why="--model takes the folder of an exported model, or OWNER/NAME for a model on the Hugging Face hub",

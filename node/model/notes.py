@@ -1,7 +1,5 @@
 """Logs at startup how a Hugging Face model is trained, where a user might expect otherwise."""
 
-from __future__ import annotations
-
 import importlib.metadata
 
 import structlog

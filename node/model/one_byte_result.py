@@ -1,7 +1,5 @@
 """What a one-byte run with adapters leaves in its folder: the subspace, the shared coordinates and their losses."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from torch import Tensor

@@ -3,8 +3,6 @@
 A request that runs the model comes with its trained weights. Without any, it runs the untrained model.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Exports the trained model as a Hugging Face model directory, a GGUF file or a safetensors file."""
 
-from __future__ import annotations
-
 import errno
 from collections.abc import Mapping, Sequence
 from dataclasses import replace

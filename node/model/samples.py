@@ -1,7 +1,5 @@
 """Answers ``sample`` when no node holds the model. A stopped run gives the text that its node would."""
 
-from __future__ import annotations
-
 import time
 from contextlib import closing
 from pathlib import Path

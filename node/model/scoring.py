@@ -1,7 +1,5 @@
 """Scores models that no node holds: those that the user names, or a stored run and its base."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, replace
 from functools import partial

@@ -6,8 +6,6 @@ device that only one thread may use, generation alternates with training instead
 answers are generated on the CPU, because the memory plan has no room for a snapshot beside a step.
 """
 
-from __future__ import annotations
-
 import threading
 import time
 import weakref

@@ -1,11 +1,8 @@
 """Loads the weights of a run that no node is in, from its checkpoint and its merges."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass, replace
-from typing import TypeVar
 
 import structlog
 import torch
@@ -38,8 +35,6 @@ from gossamer.training.outer.state import OuterState, decode_state, merge_partit
 from gossamer.training.serialization import read_safetensors
 from gossamer.training.spec.run_spec import RunSpec
 from gossamer.training.spec.schedules import Schedule
-
-T = TypeVar("T")
 
 log = structlog.get_logger()
 
@@ -186,7 +181,7 @@ class MergeReplay:
         stage = RunMergeRules.of(self.spec).outer.stage_after(before.record)
         return None if delta is None else optimizer.apply(replace(base, stage=stage), delta)
 
-    async def _read(self, ref: BlobRef, decode: Callable[[Data], T | RejectedValues]) -> T | None:
+    async def _read[T](self, ref: BlobRef, decode: Callable[[Data], T | RejectedValues]) -> T | None:
         with suppress(BlobMissing):
             decoded = decode(await self.store.view(ref))
             return None if isinstance(decoded, RejectedValues) else decoded

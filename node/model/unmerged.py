@@ -1,7 +1,5 @@
 """Detects when the last merge is so far behind a node's live weights that exporting it deserves a warning."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from gossamer.training.spec.run_spec import RunSpec

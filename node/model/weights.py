@@ -1,7 +1,5 @@
 """The weights that commands can ask for, and what is known about their training."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from typing import Literal
 

@@ -4,8 +4,6 @@ Applying probes needs no model, so a paused node or a keeper stays up to date. T
 links, and averaging after a separation.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from functools import partial
@@ -220,7 +218,7 @@ class AdapterMode(OneByteMode):
             self._progress.sharing.rebalance()
         try:
             await self._train_step(cost_s=self._node.runtime.costs.step_s)
-        except (WeightsUnavailable, DataNotReady):
+        except WeightsUnavailable, DataNotReady:
             await trio.sleep(RETRY_STEP_S)
         else:
             await self._after_step(began_s)

@@ -7,8 +7,6 @@ Everything here runs on the training worker, so the weights and the account are 
 caller must pass each batch once when it begins to count, and once if it stops counting.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Annotated
 

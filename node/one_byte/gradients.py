@@ -1,7 +1,5 @@
 """Obtains the gradients or losses of a one-byte run from the trainer's process."""
 
-from __future__ import annotations
-
 import torch
 from torch import Tensor
 

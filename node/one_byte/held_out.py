@@ -1,7 +1,5 @@
 """Decides when a one-byte run with adapters measures its weights, and stores the losses. It has no merges to go by."""
 
-from __future__ import annotations
-
 import math
 from contextlib import suppress
 from functools import partial

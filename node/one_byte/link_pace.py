@@ -5,8 +5,6 @@ link. Every member then halves its rate, and raises it again while batches arriv
 probes, so the slowest link sets the rate.
 """
 
-from __future__ import annotations
-
 import math
 from bisect import bisect_right
 from collections import deque

@@ -5,8 +5,6 @@ A probe is evaluated and applied locally (``node.one_byte.applied_probes``), sea
 applied on every node. There is no consensus: nodes that hold the same batches have the same weights.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from functools import partial
 
@@ -206,7 +204,7 @@ class OneByteMode:
             common,
             remaining_s=self._remaining_s(),
             records=self._probe_status(vector) if self.is_loaded else None,
-            peers=list(map(partial(self._peer_status, vector), members, common.peers)),
+            peers=list(map(partial(self._peer_status, vector), members, common.peers, strict=False)),
         )
 
     def _remaining_s(self) -> float | None:

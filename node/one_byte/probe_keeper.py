@@ -5,14 +5,11 @@ are taken only when the weights include exactly the counted probes. After offeri
 caller must call ``apply_changes``.
 """
 
-from __future__ import annotations
-
 import math
 import time
 from collections import deque
 from collections.abc import Callable, Iterable, Mapping
 from functools import partial
-from typing import TypeVar
 
 import structlog
 import trio
@@ -38,7 +35,6 @@ STATE_HASH_S = 1.0
 CHECKPOINT_S = 20.0
 STATES_REMEMBERED = 256
 
-T = TypeVar("T")
 
 log = structlog.get_logger()
 
@@ -324,17 +320,17 @@ class ProbeKeeper:
         self.problem = text
         log.warning("problem", text=text)
 
-    async def on_training_worker(self, work: Callable[[], T], *, cost_s: float | None = None) -> T:
+    async def on_training_worker[T](self, work: Callable[[], T], *, cost_s: float | None = None) -> T:
         if cost_s is None:
             cost_s = self._runtime.costs.copy_s
         return await self._runtime.compute.run(work, worker="train", cost_s=cost_s)
 
-    async def _in_background(self, work: Callable[[], T]) -> T:
+    async def _in_background[T](self, work: Callable[[], T]) -> T:
         """Run ``work`` on the background worker, so that minutes of signature checks do not block peers."""
         return await self._runtime.compute.run(work, worker="side", cost_s=self._runtime.costs.copy_s)
 
 
-def _timed(work: Callable[[], T]) -> tuple[T, float]:
+def _timed[T](work: Callable[[], T]) -> tuple[T, float]:
     """Return the result of ``work`` and its duration in seconds, excluding any wait for the worker."""
     began_s = time.perf_counter()
     result = work()

@@ -5,8 +5,6 @@ to the furthest member, or to the share of the epochs that they have read togeth
 A heartbeat's ``steps_total`` leaves out the skipped steps.
 """
 
-from __future__ import annotations
-
 import math
 
 import structlog

@@ -8,8 +8,6 @@ newcomers start from it, and the batches below the previous snapshot are pruned.
 snapshot's probes relies on it only if it can reproduce the state.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass
@@ -320,7 +318,7 @@ class ProbeSnapshots:
         except MalformedMessage:
             self._votes.refuse(snapshot)
             return None
-        except (FetchFailed, StoreFull, OSError):
+        except FetchFailed, StoreFull, OSError:
             return None
         names = [(entry.author, entry.incarnation) for entry in settlement.logs]
         if names != sorted(set(names)) or sum(entry.end for entry in settlement.logs) != snapshot.probes:

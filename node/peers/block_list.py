@@ -4,8 +4,6 @@ In a run with ``merge.robust``, a block is a vote, which the node's heartbeats c
 the peer at once, on its own.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Callable
 

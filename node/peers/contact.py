@@ -6,8 +6,6 @@ configured, an advert of the run. It publishes no heartbeat, because a heartbeat
 ``node.node`` does that.
 """
 
-from __future__ import annotations
-
 import random
 from collections import Counter
 from collections.abc import Awaitable, Callable, Iterator, Sequence

@@ -1,7 +1,5 @@
 """Which fields of a heartbeat a run allows, and what the shared ones mean in it."""
 
-from __future__ import annotations
-
 import struct
 from typing import NamedTuple
 

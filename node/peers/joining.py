@@ -4,8 +4,6 @@ Bootstrap peers and peers on the local network are asked concurrently. A bootstr
 another run serves as an entry to the DHT.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 
 import structlog

@@ -6,8 +6,6 @@ asked for weights, called to a merge, listed in a roster or counted for a quorum
 case for it.
 """
 
-from __future__ import annotations
-
 import trio
 
 from gossamer.node.peers.contact import Contact

@@ -1,7 +1,5 @@
 """What a user can ask of a run's stewardship, and how its decisions are reported."""
 
-from __future__ import annotations
-
 import math
 
 import structlog

@@ -1,7 +1,5 @@
 """Plans the context of a fine-tune from its data, its model and this machine's memory."""
 
-from __future__ import annotations
-
 import contextlib
 from bisect import bisect_left
 from dataclasses import dataclass, field, replace

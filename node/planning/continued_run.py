@@ -1,7 +1,5 @@
 """Plans a run that starts from the result of an earlier one, for ``gossamer train continue``."""
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import os

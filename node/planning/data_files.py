@@ -4,8 +4,6 @@ All documents are counted, unless the data is large enough to be sampled. The no
 enough data.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Mapping
 from dataclasses import dataclass, replace
@@ -15,6 +13,7 @@ from typing import TYPE_CHECKING, Literal
 
 from gossamer.common.errors import GossamerError
 from gossamer.common.formatting import format_bytes
+from gossamer.common.system.files import exists
 from gossamer.node.downloads.hub_data import HubName
 from gossamer.node.home.config import NodeConfig
 from gossamer.training.data.parsing.columns import NO_COLUMNS, Columns
@@ -256,7 +255,7 @@ def resolve_data_path(spec: RunSpec, given: Path | None, environ: Mapping[str, s
 
     path = locate(Path(named).expanduser(), may_shard=may_shard(spec)).path
     assert path is not None
-    if not path.exists():
+    if not exists(path):
         raise GossamerError(
             f"{path} does not exist", why="it was given as the training data", fix="check the path"
         )

@@ -4,8 +4,6 @@ The text is split as a node would split it. For a Hugging Face model, a random s
 node's own tokenization and packing, and the result is scaled to the whole text.
 """
 
-from __future__ import annotations
-
 import contextlib
 import heapq
 import json

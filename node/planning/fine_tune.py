@@ -1,7 +1,5 @@
 """Fits a run to a Hugging Face model, its data and the hardware. The length is planned afterwards."""
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 from dataclasses import dataclass

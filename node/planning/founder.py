@@ -1,7 +1,5 @@
 """Makes the key of a home the steward of the public runs that are planned there."""
 
-from __future__ import annotations
-
 from msgspec.structs import replace
 
 from gossamer.node.home.creation import prepare_home

@@ -1,7 +1,5 @@
 """Gives a new run the history of the export that it starts from, and what its founder says about the data."""
 
-from __future__ import annotations
-
 import re
 
 import msgspec

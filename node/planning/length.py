@@ -1,7 +1,5 @@
 """Turns the length that a user asked for into steps, and describes what those steps cover and cost."""
 
-from __future__ import annotations
-
 import math
 import tempfile
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """A sample of bounded size from which the lengths of all documents can be estimated, including the rare long ones."""
 
-from __future__ import annotations
-
 import heapq
 import random
 from collections.abc import Iterator

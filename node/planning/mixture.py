@@ -1,11 +1,10 @@
 """``--mix``: pins the further sources of a run's data."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator
 from dataclasses import replace
 from pathlib import Path
+from typing import Any
 
 from msgspec import structs
 
@@ -41,7 +40,7 @@ def with_mixture(
         place, summary = _inspect(locate_data(to_share.path, config), path)
         section = to_share.pinned_in(spec, place, summary, pretrained, request.runs_folder).shared_data
         assert section is not None
-        fields = structs.asdict(section) | {"label": label}
+        fields: dict[str, Any] = structs.asdict(section) | {"label": label}
         sections.append(MixedSourceSpec(source=summary.source, share=share, **fields))
         sources.append(MixedSource(label, share, summary.source, place))
         summaries.append(summary)

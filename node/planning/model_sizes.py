@@ -1,7 +1,5 @@
 """What a member needs to pretrain a model, and which model is small enough for this machine."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Plans a new run, for ``gossamer run``, ``train new`` and ``testnet up``."""
 
-from __future__ import annotations
-
 import math
 from dataclasses import replace
 from functools import partial

@@ -1,7 +1,5 @@
 """The result of planning: a run spec and the facts behind it, as plain data that can pass between processes."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 

@@ -1,10 +1,7 @@
 """Chooses the length of a pretraining run, and fits its adapters, its steps and its optimizer to that length."""
 
-from __future__ import annotations
-
 import math
 from dataclasses import replace
-from typing import TypeAlias
 
 from msgspec import structs
 
@@ -22,7 +19,7 @@ from gossamer.training.spec.models import LoraSpec
 from gossamer.training.spec.pretraining import Pretraining
 from gossamer.training.spec.run_spec import RunSpec
 
-PretrainingRules: TypeAlias = Pretraining | AdapterPretraining
+type PretrainingRules = Pretraining | AdapterPretraining
 
 SMALL_TEXT_EPOCHS, SMALL_TEXT_TOKENS = 2, 10**6
 PATIENCE_EPOCHS = 0.1

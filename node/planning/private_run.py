@@ -4,8 +4,6 @@ All members see the spec, so it depends on the founder's records only through th
 the context does not follow the records' lengths, and the length does not follow a timed step.
 """
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 

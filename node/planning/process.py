@@ -3,8 +3,6 @@
 The process reads the request and the settings from a line of standard input. It answers with one JSON event per line.
 """
 
-from __future__ import annotations
-
 import contextlib
 import gc
 import os

@@ -1,7 +1,5 @@
 """Plans the rest of an unfinished run as a new run, for ``gossamer train continue --remaining``."""
 
-from __future__ import annotations
-
 from msgspec.structs import replace
 
 from gossamer.common.errors import GossamerError, UsageError

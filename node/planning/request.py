@@ -1,7 +1,5 @@
 """What a user asks of a new run. This module is light, because the command line builds its options on it."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Literal

@@ -3,8 +3,6 @@
 Each is kept in the home as ``specs/NAME.toml``, next to a ``NAME.json`` with the request that it answers.
 """
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import os

@@ -1,7 +1,5 @@
 """``--share-data``: pins the data named on a command line in a run spec, and finds the data of such a spec again."""
 
-from __future__ import annotations
-
 import tempfile
 from dataclasses import dataclass, replace
 from pathlib import Path

@@ -1,9 +1,6 @@
 """Divides one machine's GPUs and RAM among a testnet's nodes, and says how many nodes the model allows."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
-from typing import TypeAlias
 
 import structlog
 import torch
@@ -18,7 +15,7 @@ from gossamer.training.inner.planner import KEEPER_REMEDY, LAST_REMEDY
 from gossamer.training.inner.workload import Workload
 from gossamer.training.spec.run_spec import RunSpec
 
-Devices: TypeAlias = Mapping[str, DeviceCapabilities]
+type Devices = Mapping[str, DeviceCapabilities]
 """The CPU and each usable GPU, by name."""
 
 NODE_RAM_BYTES_MIN = NODE_RAM_BYTES // 2

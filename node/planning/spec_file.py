@@ -1,7 +1,5 @@
 """Writes a commented run spec that holds only what a user may want to edit. The other keys have their defaults."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from pathlib import Path

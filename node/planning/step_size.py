@@ -1,7 +1,5 @@
 """Decides which hardware a fine-tune is sized for, and how many tokens each member's steps have."""
 
-from __future__ import annotations
-
 import tempfile
 from dataclasses import dataclass
 from pathlib import Path
@@ -69,7 +67,7 @@ def measured_tokens(spec: RunSpec, work: Workload, model: LocalModel, config: No
         with tempfile.TemporaryDirectory(prefix="gossamer-steps-", ignore_cleanup_errors=True) as folder:
             batches = [tokens // work.context for tokens in sizes]
             times = step_times(spec, batches, DataLocation(None), model, Path(folder), SIZING, config)
-    except (FitError, torch.OutOfMemoryError):
+    except FitError, torch.OutOfMemoryError:
         return assumed_tokens(work.width)
     speeds = {tokens: tokens / time.seconds for tokens, time in zip(sizes, times, strict=True)}
     return min(tokens for tokens in sizes if speeds[tokens] >= SPEED_SHARE_MIN * speeds[TOKENS_PER_STEP])

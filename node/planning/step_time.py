@@ -5,8 +5,6 @@ time is estimated from the model's size and the device's speed at multiplying an
 A run that will be compiled is timed that way if its length depends on the result, and estimated otherwise.
 """
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 from collections.abc import Callable, Iterator, Sequence

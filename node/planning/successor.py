@@ -1,7 +1,5 @@
 """Founds the run that takes the remaining steps of a closed run."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Mapping
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Compares a sample of the data with the tokenizer and the model, for mistakes that training would not reveal."""
 
-from __future__ import annotations
-
 import json
 import unicodedata
 from collections import Counter

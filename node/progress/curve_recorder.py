@@ -4,8 +4,6 @@ A merge is measured only if the time budget allows, so most merges of a fast swa
 evaluated in pieces of at most one batch, which take turns with inner steps and merges on the training worker.
 """
 
-from __future__ import annotations
-
 import contextlib
 import math
 import statistics

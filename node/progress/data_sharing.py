@@ -4,8 +4,6 @@ A member with far less data than the others skips most of its steps. A skipped s
 advances the step count, so the schedule is unaffected. It adds no tokens, and so no weight in merges.
 """
 
-from __future__ import annotations
-
 import math
 from collections import defaultdict
 from collections.abc import Callable, Iterator

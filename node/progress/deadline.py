@@ -3,8 +3,6 @@
 Members skip steps of the schedule, so the learning rate completes its decay however many of them train.
 """
 
-from __future__ import annotations
-
 import math
 
 NEAR_S = 60.0

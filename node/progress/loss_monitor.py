@@ -1,7 +1,5 @@
 """Smooths the training loss and detects runs that diverge or do not learn. Brief spikes trigger no warning."""
 
-from __future__ import annotations
-
 import math
 
 from gossamer.training.spec.models import GptSpec, MlpSpec

@@ -5,8 +5,6 @@ The mode then stops training, writes a checkpoint and takes over the live weight
 (``node.duties.supervision``) later starts a new trainer.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping
 

@@ -1,7 +1,5 @@
 """What members report about their place in the data. No I/O."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import NamedTuple
 

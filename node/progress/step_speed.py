@@ -1,7 +1,5 @@
 """Smooths the speed of a node's steps, which sets its part in the pace of merges. No I/O."""
 
-from __future__ import annotations
-
 import math
 
 from gossamer.node.progress.loss_monitor import SMOOTHING_STEPS

@@ -3,8 +3,6 @@
 Loading a large model takes minutes, so both rules wait before they change their mind.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping
 

@@ -4,8 +4,6 @@ The tokens of one document are correlated, so the standard error of the change i
 It describes the choice of held-out data, not the variation between training runs.
 """
 
-from __future__ import annotations
-
 import math
 import statistics
 from collections.abc import Sequence

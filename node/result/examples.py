@@ -1,7 +1,5 @@
 """Stores answers to held-out questions. They quote the user's data, so no status, log or export contains them."""
 
-from __future__ import annotations
-
 import msgspec
 
 from gossamer.gossip.disk import Disk

@@ -1,7 +1,5 @@
 """Compares two models on the same sentence pairs. No I/O."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 

@@ -1,7 +1,5 @@
 """Builds a run's result and its sentences, for the summary, the status, the dashboard and the model card. No I/O."""
 
-from __future__ import annotations
-
 from gossamer.common.formatting import format_bytes, pluralize, rough_duration
 from gossamer.node.data_text import forgetting_remedy, share_text
 from gossamer.node.history.run_history import MEMBERS_LISTED_MAX, RunHistory

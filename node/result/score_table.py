@@ -1,7 +1,5 @@
 """Compares the scores of several models on one sample with those of the first. No I/O."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from itertools import compress
 from typing import TYPE_CHECKING, NamedTuple

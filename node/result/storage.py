@@ -1,7 +1,5 @@
 """Stores a run's measurements in its folder, by the hash of the weights that they belong to."""
 
-from __future__ import annotations
-
 import math
 
 import msgspec

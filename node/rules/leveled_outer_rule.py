@@ -3,8 +3,6 @@
 A run has it if its spec turns off what ``OuterRule`` needs (``RunSpec.counts_steps_equally``).
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import replace
 

@@ -1,7 +1,5 @@
 """How a run merges, resolved once from its spec. The node and the merge protocol read the same object."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from gossamer.common.size_policy import UNSCALED, Scale

@@ -7,8 +7,6 @@
 ``node.rules.merge_rules`` chooses a run's rule. Nothing here depends on ``node.rules.leveled_outer_rule``.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, replace
 from typing import Self
 

@@ -1,7 +1,5 @@
 """The part of ``node.rules.outer_rule`` that a run's history needs. A rendezvous imports it, so it needs no torch."""
 
-from __future__ import annotations
-
 from gossamer.gossip.merge.rules.weighting import WEIGHT_MEDIANS_MAX, Weighting
 from gossamer.training.outer.unequal_steps import TOKEN_LEAD_AMONG_FRIENDS
 from gossamer.training.spec.run_spec import RunSpec

@@ -3,8 +3,6 @@
 Their initial weights are in ``continued/`` of that run's folder, where the node's own blob store cannot evict them.
 """
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

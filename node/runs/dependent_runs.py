@@ -1,7 +1,5 @@
 """Keeps an export from replacing the base model of another run in the same home."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

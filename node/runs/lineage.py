@@ -4,8 +4,6 @@ The spec holds that summary, so it reaches all members and outlasts the earlier 
 derived from the runs that are still in the home.
 """
 
-from __future__ import annotations
-
 import math
 
 from msgspec import UNSET

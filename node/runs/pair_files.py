@@ -1,7 +1,5 @@
 """Keeps the sentence pairs of runs in the home, by their hash, so that a continued run finds them too."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from pathlib import Path
 

@@ -3,8 +3,6 @@
 It never modifies the runs that it reads, so it is safe to use while a node is running.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import shutil

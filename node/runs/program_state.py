@@ -4,8 +4,6 @@ That is the position of its schedulers, the buffers that cannot be averaged, and
 program writes the file, and its node passes it to members that join.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Annotated, NamedTuple

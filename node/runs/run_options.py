@@ -4,8 +4,6 @@ Precedence, highest first: the new command line, a setting that has changed sinc
 remembered option, and any other setting.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 from collections.abc import Mapping

@@ -1,7 +1,5 @@
 """Says what a spec file stands for in a home: one of its runs, or a new one."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from pathlib import Path
 

@@ -4,8 +4,6 @@ The files are written at different times. Merge records are always current, whil
 may be older after a pause or a crash. ``node.model.stored_weights`` loads the weights that belong to this state.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from gossamer.common.limits import Limits

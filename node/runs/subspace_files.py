@@ -4,8 +4,6 @@ Calibration is not reproducible bit for bit, so a spec file finds its run again 
 after the id that the spec had without a subspace, and after its own hash.
 """
 
-from __future__ import annotations
-
 import shutil
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Passes the stewardship of a home's runs on to its new key."""
 
-from __future__ import annotations
-
 from gossamer.common.errors import GossamerError
 from gossamer.gossip.stewards.decisions import Decisions
 from gossamer.gossip.stewards.messages import APPOINTMENTS_MAX, Appoint, KnownDecisions

@@ -3,8 +3,6 @@
 A successor is assembled in a hidden folder and then renamed, so a crash leaves either all of it or none.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Iterable, Iterator
 from pathlib import Path

@@ -3,8 +3,6 @@
 The text never leaves the home, so a member that was not in the earlier run measures only general text.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 
 from gossamer.node.home.folder import Home

@@ -1,7 +1,5 @@
 """Remembers what data a node has trained a run on, which the run spec does not say."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Remembers the dtype in which a node held the frozen base model, because its adapters have adapted to the rounding."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from pathlib import Path
 
@@ -40,5 +38,5 @@ def has_rounded_base(run_folder: Path) -> bool:
 def _precisions(run_folder: Path) -> dict[str, BaseDtype]:
     try:
         return msgspec.json.decode((run_folder / FILE).read_bytes(), type=dict[str, BaseDtype])
-    except (OSError, ValueError, msgspec.DecodeError):
+    except OSError, ValueError, msgspec.DecodeError:
         return {}

@@ -1,7 +1,5 @@
 """Carries a member's place in its data, its held-out records and its optimizer state over to a continued run."""
 
-from __future__ import annotations
-
 import shutil
 from contextlib import suppress
 from pathlib import Path

@@ -4,8 +4,6 @@ A run's records are made from the repository's own files, not from the Arrow fil
 them. Those may differ between its versions.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from pathlib import Path
 

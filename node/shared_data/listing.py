@@ -4,9 +4,7 @@ It holds no file names. A member names each file after its split, its position a
 peer sends becomes a path, and the founder's own names stay on the founder's machine.
 """
 
-from __future__ import annotations
-
-from typing import Annotated, Literal, TypeAlias
+from typing import Annotated, Literal
 
 import msgspec
 from msgspec import UNSET, Meta, UnsetType
@@ -22,8 +20,8 @@ from gossamer.training.spec.shared_data import LISTING_BYTES_MAX, SharedDataSpec
 FILES_MAX = 10_000
 HUB_PATH_MAX = 512
 
-Split: TypeAlias = Literal["train", "validation"]
-Format: TypeAlias = Literal[
+type Split = Literal["train", "validation"]
+type Format = Literal[
     ".records", ".texts", ".txt", ".jsonl", ".ndjson", ".json", ".csv", ".tsv", ".parquet", ".arrow"
 ]
 """The first two hold prepared documents. Runs from before version 0.7.0 list whole files of the others."""

@@ -1,7 +1,5 @@
 """Where a member keeps a run's shared data. It is in the run's folder, so that removing the run removes it too."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path

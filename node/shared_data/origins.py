@@ -1,7 +1,5 @@
 """Remembers where a founder's files for a mixture are, from its plan to its start. A node has only one ``--data``."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Sequence
 from pathlib import Path

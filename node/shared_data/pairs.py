@@ -1,7 +1,5 @@
 """Obtains a run's sentence pairs from the other members, and serves them to later ones."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 
 import structlog

@@ -1,7 +1,5 @@
 """``--pairs``: pins a table of sentence pairs in a run spec, and checks that the run does not train on it."""
 
-from __future__ import annotations
-
 from itertools import chain
 from pathlib import Path
 

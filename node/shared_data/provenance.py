@@ -1,7 +1,5 @@
 """Remembers from which of this machine's files shared records were made, and notices when those files change."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator
 from contextlib import suppress

@@ -3,8 +3,6 @@
 The files wait in the home until a node moves them into the folder of their run, whose id is not yet known.
 """
 
-from __future__ import annotations
-
 import errno
 import shutil
 import tempfile

@@ -4,8 +4,6 @@ The sources are the run's folder, the records that wait in the home, the home's 
 hub's, from which the records are written again, and other members. The bytes must always match the listing.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Shared data that stays on the Hugging Face hub. The run spec pins its commit and the hash of its listing."""
 
-from __future__ import annotations
-
 import msgspec
 
 from gossamer.node.downloads.hub_data import HubDataError, find_files

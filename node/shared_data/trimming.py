@@ -1,7 +1,5 @@
 """Removes from documents what a run's model never sees, so that it is not shared."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field, replace

@@ -3,8 +3,6 @@
 It imports torch only when there is work to do, because a rendezvous must not load it.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 from collections.abc import Callable, Iterator

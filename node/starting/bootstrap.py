@@ -1,7 +1,5 @@
 """Decides which network the ``--bootstrap`` addresses belong to."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from gossamer.common.errors import AddressError

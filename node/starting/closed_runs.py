@@ -1,7 +1,5 @@
 """Leads a start from a closed run to its successor. It imports torch only to found one."""
 
-from __future__ import annotations
-
 import random
 from dataclasses import dataclass
 

@@ -1,7 +1,5 @@
 """Starts the planner's process, which imports its libraries while this process imports its own."""
 
-from __future__ import annotations
-
 import contextlib
 import importlib
 import subprocess

@@ -1,7 +1,5 @@
 """The slow part of a start: pins the base model, and then settles what depends on the id of the run."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Iterator
 from dataclasses import dataclass, replace

@@ -1,7 +1,5 @@
 """Decides whether a run is private, and with which key or ticket its node starts."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Literal
 

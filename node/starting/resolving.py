@@ -1,7 +1,5 @@
 """Combines a target, the command line, the settings and the remembered options into one ``NodeStart``."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """The run that a node is asked to start."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path

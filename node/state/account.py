@@ -4,8 +4,6 @@ It says what the checkpoint's weights are: the global weights of one merge, plus
 slots hold the parts of that progress that were already offered to a merge. docs/STORAGE.md states how a start uses it.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass

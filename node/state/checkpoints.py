@@ -6,8 +6,6 @@ a merge changes the weights between two steps. A new generation is written atomi
 is deleted.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass

@@ -5,8 +5,6 @@ weights that it does not have. The incarnation is durable before the node sends 
 registers of a restarted node always supersede its earlier ones.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 import msgspec

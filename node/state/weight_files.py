@@ -1,7 +1,5 @@
 """A folder of flat weights, each in a safetensors file that is named after their hash."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Collection
 from dataclasses import dataclass
 

@@ -1,7 +1,5 @@
 """Decides what the shared buffer must hold so that a trainer applies every change exactly once. It does no I/O."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import Literal

@@ -1,12 +1,9 @@
 """Builds the built-in trainer from a node's settings. This runs in the trainer's process."""
 
-from __future__ import annotations
-
 import dataclasses
 from collections.abc import Callable
 from functools import partial
 from pathlib import Path
-from typing import TypeVar
 
 import structlog
 import torch
@@ -67,8 +64,6 @@ from gossamer.training.spec.models import HuggingFaceSpec
 from gossamer.training.spec.run_spec import RunSpec, run_id, spec_from_bytes
 from gossamer.training.spec.sections import StdlibDataSpec
 from gossamer.training.tokens.run_rules import may_shard, with_run_rules
-
-T = TypeVar("T", bound=Trainer)
 
 REPLAY_FOLDER = "replay"
 
@@ -166,7 +161,7 @@ class TrainerBuilder:
         trainer.announce = self._team.announce
 
 
-def build_trainer(
+def build_trainer[T: Trainer](
     kind: type[T],
     setup: Prepare,
     pretrained: Pretrained | None,

@@ -1,7 +1,5 @@
 """The built-in trainer's process: it takes steps, and between them passes the node's commands to a ``Trainer``."""
 
-from __future__ import annotations
-
 import time
 from concurrent.futures import ThreadPoolExecutor
 from typing import NoReturn

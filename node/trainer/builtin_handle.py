@@ -4,11 +4,8 @@ If that process dies, async methods wait for its replacement. The others raise T
 During a pause, all methods that need the process raise TrainerPaused.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Callable, Iterator, Sequence
-from typing import TypeVar
 
 import torch
 import trio
@@ -35,7 +32,6 @@ from gossamer.training.inner.learner import SliceReport, Snapshot, UpdateReport
 from gossamer.training.inner.trainer import bad_checkpoint, read_checkpoint
 from gossamer.training.spec.run_spec import run_id
 
-T = TypeVar("T")
 WeightsSource = Tensor | Callable[[Tensor], None]
 """Flat weights, or a function that writes them into its argument. That saves a copy, which may be a mapped file."""
 
@@ -105,7 +101,7 @@ class BuiltinHandle(TrainerHandle):
                 raise TrainerPaused
             await trio.sleep(REPLACEMENT_POLL_S)
 
-    async def repeated(self, work: Callable[[], T], cost_s: float | None = None) -> T:
+    async def repeated[T](self, work: Callable[[], T], cost_s: float | None = None) -> T:
         """Run ``work`` between two steps, and again with the next trainer if this one dies."""
         cost_s = self.costs.copy_s if cost_s is None else cost_s
         while True:
@@ -113,7 +109,7 @@ class BuiltinHandle(TrainerHandle):
             with contextlib.suppress(TrainerGone):
                 return await self._compute.run(work, worker="train", cost_s=cost_s)
 
-    def ask(self, command: Command, kind: type[T], values: WeightsSource | None = None) -> T:
+    def ask[T](self, command: Command, kind: type[T], values: WeightsSource | None = None) -> T:
         """Return the result of ``command``, which finds ``values``, if there are any, in the buffer."""
         if values is None:
             return self.link().send(command).result(kind)

@@ -1,7 +1,5 @@
 """Calibrates a new one-byte run with adapters on its founder's data. This runs in the trainer's process."""
 
-from __future__ import annotations
-
 import tempfile
 from collections.abc import Callable
 from dataclasses import replace

@@ -4,8 +4,6 @@ A frame is two lengths, a MessagePack message and a payload of raw bytes. The tr
 is the process that the node expects, because any user of the machine can connect to a loopback port.
 """
 
-from __future__ import annotations
-
 import contextlib
 import secrets
 import socket
@@ -13,13 +11,11 @@ import struct
 import threading
 from collections.abc import Sequence
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import msgspec
 
 from gossamer.common.buffers import Data, allocate_buffer
-
-T = TypeVar("T")
 
 LOOPBACK = "127.0.0.1"
 TOKEN_BYTES = 32
@@ -40,7 +36,7 @@ def encode(message: object) -> bytes:
     return msgspec.msgpack.encode(message, enc_hook=str)
 
 
-def decode(data: Data | msgspec.Raw, kind: type[T]) -> T:
+def decode[T](data: Data | msgspec.Raw, kind: type[T]) -> T:
     message: T = msgspec.msgpack.decode(data, type=kind, dec_hook=lambda _, text: Path(text))
     return message
 

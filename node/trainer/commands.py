@@ -1,7 +1,5 @@
 """Serves the commands that need only a ``Learner``, in the built-in trainer's process and in the simulator."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from functools import cached_property
 

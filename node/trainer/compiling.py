@@ -1,7 +1,5 @@
 """Decides whether the built-in trainer tries to compile its model, and reports the outcome."""
 
-from __future__ import annotations
-
 import os
 import sys
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Decides which of a machine's devices the built-in trainer uses, and connects their processes."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from pathlib import Path
 

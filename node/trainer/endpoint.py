@@ -4,8 +4,6 @@ A thread receives the commands, so that a step costs no system call: between two
 looks at a queue. The trainer never waits for the node, except at a step limit that the node has set.
 """
 
-from __future__ import annotations
-
 import contextlib
 import threading
 import time

@@ -1,7 +1,5 @@
 """Has the built-in trainer compute held-out losses. A node that follows a user's program has no evaluator."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from dataclasses import dataclass
 

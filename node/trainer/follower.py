@@ -1,7 +1,5 @@
 """The process of a rank other than 0 in a built-in trainer with several devices. See ``node.trainer.other_ranks``."""
 
-from __future__ import annotations
-
 import contextlib
 import queue
 import threading

@@ -6,15 +6,12 @@ arrives, the node takes the command back and adds to the buffer. A trainer that 
 never delays an adoption, and its weights are never half written.
 """
 
-from __future__ import annotations
-
 import abc
 import contextlib
 import threading
 from collections.abc import Callable
 from concurrent import futures
 from pathlib import Path
-from typing import TypeVar
 
 import torch
 from torch import Tensor
@@ -33,8 +30,6 @@ from gossamer.training.layout import ParameterLayout
 from gossamer.training.pooled_tensors import pooled_empty
 from gossamer.training.privacy.spent import PrivacySpent
 from gossamer.training.spec.run_spec import RunSpec
-
-T = TypeVar("T")
 
 
 class TrainerHandle(abc.ABC):
@@ -79,10 +74,10 @@ class TrainerHandle(abc.ABC):
     def has_spent_budget(self) -> bool:
         return self.privacy is not None and self.privacy.is_exhausted
 
-    async def between_steps(self, work: Callable[[], T]) -> T:
+    async def between_steps[T](self, work: Callable[[], T]) -> T:
         return await self._compute.run(work, worker="train", cost_s=self.costs.copy_s)
 
-    async def in_background(self, work: Callable[[], T], *, cost_s: float | None = None) -> T:
+    async def in_background[T](self, work: Callable[[], T], *, cost_s: float | None = None) -> T:
         """Run ``work`` concurrently with training. Weights that it reads may be from the middle of a step."""
         cost_s = self.costs.copy_s if cost_s is None else cost_s
         return await self._compute.run(work, worker="side", cost_s=cost_s)
@@ -222,7 +217,7 @@ class TrainerHandle(abc.ABC):
         self._buffer.free()
         self.tokens = max(self.tokens, read.wait()[0].tokens)
 
-    def use_weights(self, use: Callable[[Tensor], T], span: slice | None = None) -> T:
+    def use_weights[T](self, use: Callable[[Tensor], T], span: slice | None = None) -> T:
         """Return ``use(weights)`` for the flat live weights between two steps.
 
         They are valid only during the call, and only within ``span`` if that is given.

@@ -1,7 +1,5 @@
 """The interface through which a mode starts the built-in trainer."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Protocol
 

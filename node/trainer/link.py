@@ -1,14 +1,12 @@
 """The node's end of the connection to a trainer: it numbers commands and matches the replies. Thread-safe."""
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import threading
 from collections.abc import Callable, Sequence
 from concurrent.futures import Future
 from pathlib import Path
-from typing import NamedTuple, Protocol, TypeVar
+from typing import NamedTuple, Protocol
 
 from torch import Tensor
 
@@ -17,8 +15,6 @@ from gossamer.node.trainer.channel import Channel, ChannelClosed, decode
 from gossamer.node.trainer.protocol import Command, Event, MapBuffer, Reply, Request, Withdraw, Withdrawn
 from gossamer.node.trainer.shared_buffer import buffer_file, map_buffer
 from gossamer.training.inner.learner import WeightsUnavailable
-
-T = TypeVar("T")
 
 ANSWER_S = 60.0
 """A trainer that does not answer an immediate command within this time is suspended or hung, and is disconnected."""
@@ -67,7 +63,7 @@ class Call(NamedTuple):
         future = self.future
         return future.done() and future.exception() is None and future.result()[0].failure is None
 
-    def result(self, kind: type[T]) -> T:
+    def result[T](self, kind: type[T]) -> T:
         return decode(self.wait()[0].result, kind)
 
 

@@ -1,7 +1,5 @@
 """The entry point of the built-in trainer's processes. It reads its parent's port and token from standard input."""
 
-from __future__ import annotations
-
 import sys
 
 from gossamer.common.imports import large_imports

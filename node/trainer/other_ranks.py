@@ -3,8 +3,6 @@
 Those processes (``node.trainer.follower``) talk only to rank 0, and exit as soon as their connection to it ends.
 """
 
-from __future__ import annotations
-
 import contextlib
 import queue
 import subprocess

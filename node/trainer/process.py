@@ -1,7 +1,5 @@
 """What all processes of the built-in trainer have in common: logging, errors and exiting."""
 
-from __future__ import annotations
-
 import gc
 import logging
 import os

@@ -1,7 +1,5 @@
 """A user's program as the daemon hands it to the mode, and the interface that receives it."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Protocol

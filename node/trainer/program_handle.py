@@ -3,12 +3,9 @@
 While no program is attached, the node holds the weights itself and keeps adopting merges. A step counts as one token.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from pathlib import Path
-from typing import TypeVar
 
 from torch import Tensor
 
@@ -26,8 +23,6 @@ from gossamer.training.serialization import read_safetensors
 from gossamer.training.spec.models import CustomSpec
 from gossamer.training.spec.run_spec import RunSpec, run_id
 from gossamer.training.spec.tensor_table import unpack_table
-
-T = TypeVar("T")
 
 STALLED_S, STALLED_STEPS = 2.0, 4
 """A program counts as stalled after both this time and this many usual steps without a step."""
@@ -74,7 +69,7 @@ class ProgramHandle(TrainerHandle):
     def _patience_s(self) -> float:
         return self.stalled_after_s
 
-    def use_weights(self, use: Callable[[Tensor], T], span: slice | None = None) -> T:
+    def use_weights[T](self, use: Callable[[Tensor], T], span: slice | None = None) -> T:
         return super().use_weights(lambda values: use(self._finite(values, span)), span)
 
     def _finite(self, values: Tensor, span: slice | None) -> Tensor:

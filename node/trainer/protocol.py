@@ -6,8 +6,6 @@ trainer touches only while it serves ``Read``, ``Write``, ``Add`` or an evaluati
 commands within a long step.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any, Literal, Self
 

@@ -1,7 +1,5 @@
 """Keeps the base model's precision across restarts, because its rounding shifts every loss."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import structlog

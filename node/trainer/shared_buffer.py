@@ -4,8 +4,6 @@ It is a file, which is deleted as soon as both have mapped it, so that no crash 
 shared memory if that has room, and otherwise on disk. Windows deletes it when the last mapping ends.
 """
 
-from __future__ import annotations
-
 import contextlib
 import mmap
 import os

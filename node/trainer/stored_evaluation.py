@@ -1,7 +1,5 @@
 """Evaluates a run that no node is in, with the data, device and precision with which its trainer would resume."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from contextlib import suppress
 from functools import partial

@@ -4,8 +4,6 @@
 and its data to FOLDER, and prints the outcome as JSON.
 """
 
-from __future__ import annotations
-
 import json
 import math
 import sys
@@ -92,7 +90,7 @@ def main() -> None:
     config = msgspec.convert(json.load(sys.stdin), NodeConfig)
     try:
         outcome: object = {"dtypes": trial_step(config, Path(sys.argv[1]))}
-    except (FitError, torch.OutOfMemoryError):
+    except FitError, torch.OutOfMemoryError:
         outcome = {"lacks_memory": True}
     except GossamerError as error:
         outcome = {"error": error.what}

@@ -1,7 +1,5 @@
 """Periodic checkpoints of a running trainer. A failure is reported in ``problem`` and does not stop the node."""
 
-from __future__ import annotations
-
 import errno
 import math
 from collections.abc import Awaitable, Callable

@@ -1,7 +1,5 @@
 """The two implementations of ``Driver``: the node decides when steps are taken, or a user's program does."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import structlog

@@ -3,8 +3,6 @@
 This module connects the parts. ``node.factory`` plugs in a ``Driver`` and the ``Exchanges``.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 from typing import Protocol

@@ -7,8 +7,6 @@ if they fill the swarm. The members that wait then take the free seats in an ord
 A member that has kept its seat for ``TRIAL_S`` never gives it up, so made-up members cannot displace one that works.
 """
 
-from __future__ import annotations
-
 import structlog
 import trio
 

@@ -9,8 +9,6 @@ They follow the merges while others come and go, so members that never meet can 
 Every wait is bounded, because a branch does less harm than a swarm that cannot merge.
 """
 
-from __future__ import annotations
-
 import contextlib
 
 import msgspec

@@ -1,7 +1,5 @@
 """Builds the status and the warnings of a node in weights mode."""
 
-from __future__ import annotations
-
 import math
 import statistics
 from collections.abc import Callable, Sequence
@@ -63,7 +61,7 @@ def build_status(
         arrival=merges.arrival,
         reading=mode.sharing.status() if mode.sharing else None,
         tokens_per_s=common.tokens_per_s * (mode.sharing.step_share if mode.sharing else 1.0),
-        peers=list(map(partial(_peer_status, phase_of, epochs), members, common.peers)),
+        peers=list(map(partial(_peer_status, phase_of, epochs), members, common.peers, strict=False)),
     )
     return mode.defense.annotate(mode.exchanges.annotate(status))
 

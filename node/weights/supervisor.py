@@ -1,7 +1,5 @@
 """Gives a restarted trainer its checkpoint and its weights. ``node.duties.supervision`` decides when to restart it."""
 
-from __future__ import annotations
-
 import contextlib
 from dataclasses import replace
 from functools import partial

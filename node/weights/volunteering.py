@@ -11,8 +11,6 @@ Such a run may drop a branch, so a member waits:
 Keepers never wait, and neither does a member whose user insists. A member that a steward has blocked always does.
 """
 
-from __future__ import annotations
-
 import contextlib
 import math
 

@@ -3,8 +3,6 @@
 The signature proves that ``peer`` wrote the advert and that it is unmodified, not that its content is true.
 """
 
-from __future__ import annotations
-
 import base64
 import contextlib
 import re

@@ -5,8 +5,6 @@ brackets, so these are skipped, and the checksum identifies the correct reading 
 not signed, because the recipient has no key to verify a signature with yet.
 """
 
-from __future__ import annotations
-
 import base64
 import datetime
 import html

@@ -4,8 +4,6 @@ A peer id contains the public key, so a signature can be verified from the id al
 ``purpose || 0x00 || payload``, so that a signature made for one purpose is not valid for another.
 """
 
-from __future__ import annotations
-
 import functools
 from pathlib import Path
 from typing import Protocol
@@ -119,7 +117,7 @@ class Identity:
 def _verify(peer: PeerId, signed: bytes, signature: bytes) -> bool:
     try:
         Ed25519PublicKey.from_public_bytes(public_key_of(peer)).verify(signature, signed)
-    except (InvalidSignature, ValueError):
+    except InvalidSignature, ValueError:
         return False
     return True
 

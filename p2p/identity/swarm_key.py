@@ -5,8 +5,6 @@ against another. It is always random, never a passphrase, because the handshake 
 dictionary attack. The key file has libp2p's standard format (``/key/swarm/psk/1.0.0/``).
 """
 
-from __future__ import annotations
-
 import base64
 import re
 import secrets

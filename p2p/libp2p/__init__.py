@@ -1,5 +1,5 @@
 """The libp2p transport over real sockets."""
 
-from gossamer.common.system import upnp_library
+from gossamer.p2p.libp2p import unused_packages
 
-upnp_library.postpone_import()
+unused_packages.stand_in()

@@ -3,8 +3,6 @@
 A circuit is replaced while enough of the limit remains for transfers in flight.
 """
 
-from __future__ import annotations
-
 import math
 from typing import Any
 

@@ -5,8 +5,6 @@ relay limits a circuit, the dialler opens a replacement before the limit is reac
 closes once it is idle.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """Upgrade inbound connections: limit concurrent handshakes, apply the gater, and log failures."""
 
-from __future__ import annotations
-
 import logging
 from collections import Counter
 

@@ -1,7 +1,5 @@
 """Probe dials check whether a peer answers at an address. Probing our own id detects a copied identity key."""
 
-from __future__ import annotations
-
 import contextlib
 
 import trio

@@ -6,8 +6,6 @@ apply to the peer at its other end. An address does not reveal the kind of its r
 first contact.
 """
 
-from __future__ import annotations
-
 import contextlib
 import weakref
 from collections.abc import Callable

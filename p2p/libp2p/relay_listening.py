@@ -1,7 +1,5 @@
 """Listen through a manually configured relay (``ADDRESS/p2p/RELAY/p2p-circuit``), reconnecting with backoff."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable
 from functools import partial

@@ -5,8 +5,6 @@ py-libp2p's host lets a handler's exception end the program, offers plaintext co
 connection slots, trusts announced lengths and does not enforce receive windows.
 """
 
-from __future__ import annotations
-
 import contextlib
 import logging
 from collections.abc import AsyncIterator, Callable, Collection, Mapping, Sequence

@@ -4,10 +4,7 @@ Most messages are small, so these functions yield to other tasks only when they 
 deadlines.
 """
 
-from __future__ import annotations
-
 import types
-from typing import TypeVar
 
 import msgspec
 import trio
@@ -18,8 +15,6 @@ from gossamer.common.limits import DEFAULT_LIMITS
 from gossamer.p2p.flow import FlowStream
 
 LENGTH_BYTES = 4
-
-T = TypeVar("T")
 
 
 def encode_frame(message: msgspec.Struct) -> bytes:
@@ -52,7 +47,7 @@ def skip_frame(stream: FlowStream, frame: bytes) -> bool:
     return stream.peek()[: len(frame)] == frame and bool(_receive_now(stream, len(frame)))
 
 
-async def receive_message(
+async def receive_message[T](
     stream: FlowStream,
     message_type: type[T] | types.UnionType,
     *,

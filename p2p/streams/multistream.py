@@ -4,11 +4,8 @@ py-libp2p's implementation is not used because it trusts any length that a peer 
 deadline.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Container, Generator
-from typing import TypeVar
 
 import trio
 
@@ -21,8 +18,6 @@ VERSION = "/multistream/1.0.0"
 NOT_AVAILABLE = "na"
 LINE_BYTES_MAX = 256
 PROPOSALS_MAX = 16  # Per stream.
-
-T = TypeVar("T")
 
 
 async def select(stream: trio.abc.Stream, protocol: str) -> None:
@@ -88,7 +83,7 @@ class _ReplyParser:
 # --- I/O-free parsers: each yields the number of bytes it needs next ----------------------------------------
 
 
-def _parse_acceptance(protocol: str) -> Generator[int, bytes, None]:
+def _parse_acceptance(protocol: str) -> Generator[int, bytes]:
     if (yield from _parse_line()) != VERSION:
         raise MalformedMessage("the other side does not speak multistream 1.0.0")
     if (yield from _parse_line()) != protocol:
@@ -117,7 +112,7 @@ def _line(text: str) -> bytes:
     return varint(len(data)) + data
 
 
-async def _receive(stream: trio.abc.Stream, parser: Generator[int, bytes, T]) -> T:
+async def _receive[T](stream: trio.abc.Stream, parser: Generator[int, bytes, T]) -> T:
     needed = next(parser)
     while True:
         data = await receive_exactly(stream, needed)

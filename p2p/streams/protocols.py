@@ -1,7 +1,5 @@
 """Dispatch inbound streams to protocol handlers. An exception in a handler only resets that handler's stream."""
 
-from __future__ import annotations
-
 import logging
 from collections import Counter
 

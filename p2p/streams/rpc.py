@@ -4,12 +4,10 @@ A handler returns a reply or raises CallRefused, which is sent as a ``Refusal``.
 the stream. Replies must be WireMessages, whose tag distinguishes them from a ``Refusal``.
 """
 
-from __future__ import annotations
-
 import contextlib
 import types
 from collections.abc import Awaitable, Callable
-from typing import Annotated, Any, TypeVar
+from typing import Annotated, Any
 
 import msgspec
 import trio
@@ -22,8 +20,6 @@ from gossamer.p2p.flow import FlowStream
 from gossamer.p2p.streams.frames import receive_message, send_message
 from gossamer.p2p.transport import PeerId, ProtocolName, Transport
 
-T = TypeVar("T")
-
 _CODE_CHARS_MAX = 64
 _TEXT_CHARS_MAX = 512
 
@@ -35,7 +31,7 @@ class Refusal(WireMessage, frozen=True):
     text: Annotated[str, Meta(max_length=_TEXT_CHARS_MAX)]
 
 
-async def call(
+async def call[T](
     transport: Transport,
     peer: PeerId,
     protocol: ProtocolName,

@@ -1,7 +1,5 @@
 """Regenerate every generated page in docs/: ``python -m scripts.reference``."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from scripts.reference import commands, protocol, python_api, run_spec, settings

@@ -1,7 +1,5 @@
 """Generate docs/CLI.md from the commands' help texts."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any, Literal, get_args, get_origin

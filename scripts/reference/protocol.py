@@ -3,8 +3,6 @@
 Messages and fields appear under their wire names, which stay the same when a class or attribute is renamed.
 """
 
-from __future__ import annotations
-
 import inspect
 import re
 from collections.abc import Iterator

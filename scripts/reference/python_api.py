@@ -3,8 +3,6 @@
 It parses the sources instead of importing them, so it needs neither transformers nor Lightning.
 """
 
-from __future__ import annotations
-
 import ast
 import re
 import textwrap

@@ -1,7 +1,5 @@
 """Helpers that turn docstrings and msgspec types into Markdown."""
 
-from __future__ import annotations
-
 import ast
 import inspect
 import itertools

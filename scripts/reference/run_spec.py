@@ -1,7 +1,5 @@
 """Generate docs/RUN-SPEC.md from the run spec's types and attribute docstrings."""
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import Iterator
 

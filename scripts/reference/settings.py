@@ -1,7 +1,5 @@
 """Generate docs/SETTINGS.md from the node's settings and limits."""
 
-from __future__ import annotations
-
 import dataclasses
 import inspect
 import re

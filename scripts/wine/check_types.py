@@ -4,8 +4,6 @@ A second full run would take as long as the first. This one reads no installed p
 not depend on them: every error in gossamer/common/system, and elsewhere the use of a name that Windows lacks.
 """
 
-from __future__ import annotations
-
 import json
 import re
 import sys
@@ -23,7 +21,6 @@ OPTIONS = (
     *(
         "--config-file=",
         "--platform=win32",
-        "--python-version=3.11",
         "--cache-dir=.mypy_cache/win32",
         "--output=json",
     ),

@@ -7,8 +7,6 @@ This works on Debian 12 and later, on x86-64. It needs apt, micromamba and pip, 
 package. The folder takes 3 GB and cannot be moved. Running this again updates only the Python packages.
 """
 
-from __future__ import annotations
-
 import getpass
 import os
 import shlex
@@ -20,7 +18,7 @@ from pathlib import Path
 
 HERE = Path(__file__).resolve().parent
 CHECKOUT = HERE.parents[1]
-PYTHON_VERSION = "3.11"
+PYTHON_VERSION = (CHECKOUT / ".python-version").read_text().strip()
 
 # Debian 13 has Wine 10. Its programs run on its own C library, which is unpacked with them.
 APT_SOURCE = (

@@ -1,7 +1,5 @@
 """Probes take seconds and need their own process, so only ``test_probes`` runs them."""
 
-from __future__ import annotations
-
 import sys
 
 import pytest

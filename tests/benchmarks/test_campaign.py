@@ -1,7 +1,5 @@
 """An interrupted campaign resumes, and a failed seed is reported with its replay command."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

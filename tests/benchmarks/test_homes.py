@@ -1,7 +1,5 @@
 """The three-homes benchmark runs the README's commands and evaluates its observations correctly."""
 
-from __future__ import annotations
-
 from math import inf
 
 import pytest

@@ -15,7 +15,7 @@ def imported_names(source):
 def exists(name):
     try:
         pkgutil.resolve_name(name)
-    except (ImportError, AttributeError):
+    except ImportError, AttributeError:
         return False
     return True
 

@@ -1,7 +1,5 @@
 """The small internet behaves like the networks that it imitates, and leaves nothing behind."""
 
-from __future__ import annotations
-
 import contextlib
 import subprocess
 import sys

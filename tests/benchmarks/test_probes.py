@@ -1,7 +1,5 @@
 """The key of a stored result survives a comment or a rename, and changes with the code's behaviour."""
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

@@ -1,7 +1,5 @@
 """Stored rows survive an interrupted run, and tables name the commits that produced them."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from benchmarks.stored_results import ResultStore, StoredRow

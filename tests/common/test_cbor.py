@@ -1,7 +1,5 @@
 """Canonical CBOR: bytes either decode to the message that encodes to them, or are rejected."""
 
-from __future__ import annotations
-
 import struct
 from typing import Annotated, Any
 

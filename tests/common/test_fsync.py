@@ -1,7 +1,5 @@
 """Durable syncing on macOS."""
 
-from __future__ import annotations
-
 import errno
 import fcntl
 import os

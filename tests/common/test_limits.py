@@ -1,7 +1,5 @@
 """Every limit that ``gossamer config limits`` prints is enforced somewhere."""
 
-from __future__ import annotations
-
 import dataclasses
 import re
 

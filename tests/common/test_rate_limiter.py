@@ -1,7 +1,5 @@
 """The shared rate limiter never exceeds its rate and tolerates slightly late callers."""
 
-from __future__ import annotations
-
 import pytest
 import trio
 

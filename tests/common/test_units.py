@@ -1,7 +1,5 @@
 """Sizes and rates are read as people mean them, or refused with advice that is right."""
 
-from __future__ import annotations
-
 import contextlib
 import re
 

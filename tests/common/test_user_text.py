@@ -1,7 +1,5 @@
 """Decoding of users' text, and the errors of TOML."""
 
-from __future__ import annotations
-
 import codecs
 import io
 from pathlib import Path

@@ -3,8 +3,6 @@
 ``offered.json`` is a stored snapshot. Later versions may add to it, but never remove anything.
 """
 
-from __future__ import annotations
-
 import ast
 import json
 import re

@@ -1,7 +1,5 @@
 """Everything in offered.json still exists: commands, options, settings, spec keys, JSON keys, run ids, Python API."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

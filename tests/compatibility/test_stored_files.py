@@ -1,7 +1,5 @@
 """Files, invites and adverts written by commit f45b162 are still read the same way."""
 
-from __future__ import annotations
-
 import json
 import shutil
 from pathlib import Path

@@ -4,8 +4,6 @@ Each home comes from a two-node run of that commit on ``examples.npz`` that was 
 ``answers.json`` holds the ``--json`` output of that commit's commands.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import shutil

@@ -3,8 +3,6 @@
 The simulated clock skips waits. The real clock does not, so ``world.limits`` has short timeouts.
 """
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import random

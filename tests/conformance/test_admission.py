@@ -1,7 +1,5 @@
 """Private swarms and allow-lists, on both transports."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 import pytest

@@ -1,7 +1,5 @@
 """Frames and calls over both transports."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 import pytest

@@ -1,7 +1,5 @@
 """Blob pushes over both transports."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

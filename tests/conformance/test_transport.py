@@ -1,7 +1,5 @@
 """The Transport contract, checked against both implementations."""
 
-from __future__ import annotations
-
 import logging
 from typing import TYPE_CHECKING
 

@@ -5,8 +5,6 @@
 The processes that it starts get the same driver. CONTRIBUTING.md says what this can and cannot show.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import sys

@@ -4,8 +4,6 @@ The self-tests that compare two results of the device pass unchanged, because ev
 compare with the CPU, or that expect particular values, still run here, but their verdicts are replaced.
 """
 
-from __future__ import annotations
-
 import math
 from collections import defaultdict
 

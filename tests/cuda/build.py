@@ -1,7 +1,5 @@
 """Compiles the empty driver for a card. It replaces every function that PyTorch, Triton and bitsandbytes call."""
 
-from __future__ import annotations
-
 import hashlib
 import os
 import re

@@ -1,7 +1,5 @@
 """The cards that the empty driver can imitate."""
 
-from __future__ import annotations
-
 import os
 from dataclasses import dataclass
 

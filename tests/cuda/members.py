@@ -1,7 +1,5 @@
 """Builds the trainer of a full-size run as a node does, and checks what a member does between merges."""
 
-from __future__ import annotations
-
 import ctypes
 import os
 from dataclasses import dataclass, replace

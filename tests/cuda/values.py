@@ -5,8 +5,6 @@ determine shapes and control flow, such as positions and targets. When one is up
 the operators in ``FOLLOWED`` are repeated on it. PyTorch's own CUDA operators always run first, with all their checks.
 """
 
-from __future__ import annotations
-
 import warnings
 import weakref
 from functools import partial

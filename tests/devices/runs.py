@@ -1,7 +1,5 @@
 """A tiny fine-tuning run that can be built on any device."""
 
-from __future__ import annotations
-
 import json
 from dataclasses import dataclass, replace
 from pathlib import Path

@@ -15,8 +15,6 @@ CUDA or MPS as ``torch.accelerator``, and it must precede the first backward pas
 process of its own: see ``--stand-in`` in ``tests/conftest.py``.
 """
 
-from __future__ import annotations
-
 import gc
 import threading
 from collections.abc import Iterator

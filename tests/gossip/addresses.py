@@ -1,7 +1,5 @@
 """Simulated addresses in numbered ranges."""
 
-from __future__ import annotations
-
 
 def at(block: int, host: int) -> str:
     """Return an address in range number ``block`` of 11.0.0.0/8."""

@@ -1,7 +1,5 @@
 """Address ranges, and the address book's defence against an attacker with many addresses in one range."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

@@ -1,7 +1,5 @@
 """Scores fall with offences and recover over time, and bans expire."""
 
-from __future__ import annotations
-
 import pytest
 import trio
 

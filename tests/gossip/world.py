@@ -1,7 +1,5 @@
 """Shared helpers for the gossip tests: an in-memory disk, identities and heartbeats."""
 
-from __future__ import annotations
-
 import errno
 import random
 from collections.abc import Callable

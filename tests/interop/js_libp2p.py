@@ -4,8 +4,6 @@ Prints three lines of JSON: js-libp2p's identify result for our host, the provid
 and the providers that it finds for ours.
 """
 
-from __future__ import annotations
-
 import base64
 
 import msgspec

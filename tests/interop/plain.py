@@ -30,7 +30,7 @@ def encode_item(value):
     if isinstance(value, bool):
         return b"\xf5" if value else b"\xf4"
     if isinstance(value, float):
-        return next(data for data in map(float_bytes, "efd", [value] * 3) if data)
+        return next(data for data in map(float_bytes, "efd", [value] * 3, strict=True) if data)
     if isinstance(value, list):
         major, number, content = 4, len(value), b"".join(map(encode_item, value))
     elif isinstance(value, dict):
@@ -165,7 +165,7 @@ def check(batch, author, clock_before, records_before, rules):
     """Section Batches: raise Refused unless ``batch`` is a valid successor."""
     try:
         public_key(author).verify(batch.signature, b"gossamer/batch/1\0" + batch.claim)
-    except (InvalidSignature, ValueError):
+    except InvalidSignature, ValueError:
         raise Refused("signature, or no peer id of an Ed25519 key") from None
     if len(batch.records) > rules["batch_records"]:
         raise Refused("too many records in a batch")

@@ -1,7 +1,5 @@
 """Identify, ping and DHT provider lookups against js-libp2p, if it is installed."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys
@@ -9,14 +7,14 @@ from pathlib import Path
 
 import pytest
 
-from benchmarks.network.js_nodes import FOLDER, NODE
+from benchmarks.network.js_nodes import FOLDER, LIBRARY
 from tests.process.internet import Place, internet
 
 ROOT = Path(__file__).parents[2]
 
 
 @pytest.mark.system
-@pytest.mark.skipif(not NODE.exists(), reason=f"js-libp2p is not installed: npm install --prefix {FOLDER}")
+@pytest.mark.skipif(not LIBRARY.exists(), reason=f"js-libp2p is not installed: npm install --prefix {FOLDER}")
 def test_interoperates_with_js_libp2p() -> None:
     with internet([Place(1, 100)]) as (space,):
         within = ["ip", "netns", "exec", space, sys.executable, "-m", "tests.interop.js_libp2p"]

@@ -1,7 +1,5 @@
 """The product and an independent implementation of docs/PROTOCOL.md compute the same results from the same bytes."""
 
-from __future__ import annotations
-
 import contextlib
 import random
 import re

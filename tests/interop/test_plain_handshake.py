@@ -1,7 +1,5 @@
 """A dialler written only from the documentation can join a private swarm, but only with its key."""
 
-from __future__ import annotations
-
 import pytest
 import trio
 

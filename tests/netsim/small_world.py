@@ -3,8 +3,6 @@
 A quadratic's step is nearly free, while even the smallest language model takes milliseconds.
 """
 
-from __future__ import annotations
-
 import contextlib
 import random
 from collections.abc import AsyncIterator

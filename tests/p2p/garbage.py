@@ -3,8 +3,6 @@
 Each kind targets one layer. A node must survive all of them.
 """
 
-from __future__ import annotations
-
 import random
 from dataclasses import dataclass
 
@@ -131,5 +129,5 @@ async def _send_and_drain(stream: trio.abc.HalfCloseableStream, data: bytes, tim
                 await stream.send_eof()
                 while await stream.receive_some():
                     pass
-        except (trio.BrokenResourceError, ProtocolUnsupported, OSError):
+        except trio.BrokenResourceError, ProtocolUnsupported, OSError:
             pass

@@ -1,7 +1,5 @@
 """The allow-list, and rate-limited logging of refused connections."""
 
-from __future__ import annotations
-
 import logging
 
 import pytest

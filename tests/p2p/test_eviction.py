@@ -1,7 +1,5 @@
 """Choosing which peer to evict for a newcomer."""
 
-from __future__ import annotations
-
 from hypothesis import given
 from hypothesis import strategies as st
 

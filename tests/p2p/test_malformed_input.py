@@ -1,7 +1,5 @@
 """Malformed messages, invites and keys are refused with a clear error."""
 
-from __future__ import annotations
-
 import zlib
 from pathlib import Path
 

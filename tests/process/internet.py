@@ -1,7 +1,5 @@
 """Wrap ``benchmarks.internet`` so that a test is skipped if the network cannot be built."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Iterator, Sequence
 

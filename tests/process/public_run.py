@@ -1,7 +1,5 @@
 """A tiny public run with shared data, and commands for its nodes."""
 
-from __future__ import annotations
-
 import re
 from functools import partial
 from pathlib import Path

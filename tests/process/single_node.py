@@ -1,7 +1,5 @@
 """Run a real node with custom options, or another program, optionally in a network namespace."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import subprocess

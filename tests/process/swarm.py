@@ -1,7 +1,5 @@
 """Helpers for process tests: run a command, start a swarm on loopback, and wait for a condition."""
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

@@ -1,7 +1,5 @@
 """docs/PROTOCOL.md lists every message and protocol, and its tables are current."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from gossamer.gossip.messages import GossipMessage

@@ -3,8 +3,6 @@
 What must be on the pages comes from the compatibility listing, which walks the code independently of the generators.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import inspect
 import re

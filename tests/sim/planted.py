@@ -5,8 +5,6 @@ made. If a second check would reject the bad result before it does harm, that ch
 the checkers are what is being tested.
 """
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 from collections.abc import Callable, Iterator, Sequence

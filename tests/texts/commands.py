@@ -3,8 +3,6 @@
 Nothing is run. A command is valid if it exists, its flags exist, and its required parameters are given.
 """
 
-from __future__ import annotations
-
 import functools
 import re
 import shlex

@@ -1,7 +1,5 @@
 """Find the string literals in the source that users may see."""
 
-from __future__ import annotations
-
 import ast
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass

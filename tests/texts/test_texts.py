@@ -1,7 +1,5 @@
 """Every command that a message or a page suggests exists and can be typed as shown."""
 
-from __future__ import annotations
-
 import re
 import shlex
 from collections.abc import Iterator

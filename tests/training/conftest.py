@@ -1,7 +1,5 @@
 """Fixtures for the training tests: a single thread, tiny text and classification runs, and their data."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import numpy as np

@@ -1,7 +1,5 @@
 """Small data files, and a tokenizer whose tokens are bytes."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from pathlib import Path
 

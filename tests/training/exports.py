@@ -1,7 +1,5 @@
 """Exports a model and reads it back, so that tests can compare it with the weights that were exported."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 import torch

@@ -1,7 +1,5 @@
 """Tiny checkpoints of current model families, with the classes and tensor names that they have on the Hub."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable
 from dataclasses import dataclass, field

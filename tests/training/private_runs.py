@@ -1,7 +1,5 @@
 """A tiny run with differential privacy, whose members each have a folder for their records and their ledger."""
 
-from __future__ import annotations
-
 import json
 import random
 from dataclasses import dataclass, replace

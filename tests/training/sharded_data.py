@@ -1,7 +1,5 @@
 """Numbered records in every format, and a member that reads them in tiny shards."""
 
-from __future__ import annotations
-
 import gzip
 import io
 import json

@@ -1,7 +1,5 @@
 """Small LoRA runs whose base can be resident or streamed, and their gradients."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from pathlib import Path
 

@@ -1,11 +1,8 @@
 """The C kernels give bit-identical results to their torch fallbacks."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 from itertools import pairwise
-from typing import TypeVar
 
 import pytest
 import torch
@@ -39,8 +36,6 @@ from gossamer.training.outer.state import (
 )
 from gossamer.training.outer.variance_correction import ordered_squares
 
-T = TypeVar("T")
-
 COUNTS = st.sampled_from([1, 2, 3, 5, 255, 256, 257, 1023, 1025, 4096 + 3])
 SIZES = st.sampled_from([0.0, 1e-45, 1e-38, 1e-3, 1.0, 1e30])
 NF2Z = NF2(keeps_zeros=True)
@@ -57,7 +52,7 @@ def library(request):
         yield
 
 
-def by_torch(work: Callable[[], T]) -> T:
+def by_torch[T](work: Callable[[], T]) -> T:
     """Run ``work`` with the kernels disabled."""
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(kernels, "_library", None)

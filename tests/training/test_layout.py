@@ -1,7 +1,5 @@
 """Every parameter has one position in the flat vector, the same on every node, and fragments have similar sizes."""
 
-from __future__ import annotations
-
 import pytest
 import torch
 from torch import nn

@@ -1,7 +1,5 @@
 """Moments are accumulated correctly block by block, with and without the kernels."""
 
-from __future__ import annotations
-
 import math
 from itertools import pairwise
 

@@ -1,7 +1,5 @@
 """Exports are plain, deterministic safetensors files that round-trip exactly."""
 
-from __future__ import annotations
-
 import random
 import subprocess
 import sys

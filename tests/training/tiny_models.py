@@ -1,7 +1,5 @@
 """Tiny Hugging Face models, built locally and saved with ``save_pretrained``."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from typing import Any

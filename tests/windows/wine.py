@@ -1,7 +1,5 @@
 """Runs the Windows Python that scripts/wine/install.py has installed."""
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import json

@@ -1,7 +1,5 @@
 """Generates one answer, a token at a time."""
 
-from __future__ import annotations
-
 from typing import Any, Literal
 
 import torch

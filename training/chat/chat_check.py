@@ -1,7 +1,5 @@
 """Measures whether a model still chats: its loss on the untrained model's answers, and how many of its own end."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 from functools import cached_property
 from typing import Any, NamedTuple

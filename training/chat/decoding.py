@@ -1,7 +1,5 @@
 """Computes next-token logits with a key-value cache, on a model that can share memory with one in training."""
 
-from __future__ import annotations
-
 import copy
 import inspect
 from collections import OrderedDict

@@ -3,8 +3,6 @@
 The prompts are taken from the tokenized data, and end where those of a chat do.
 """
 
-from __future__ import annotations
-
 import itertools
 import re
 from collections.abc import Callable, Iterable, Iterator, Sequence

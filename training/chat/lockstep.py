@@ -6,11 +6,9 @@ equal lengths, and need neither padding nor a mask, which some architectures wou
 Shape suffixes: B texts, V vocabulary, K draws, T tokens.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Generator, Iterator, Sequence
 from dataclasses import dataclass, field
-from typing import Any, TypeAlias
+from typing import Any
 
 import torch
 from torch import Tensor
@@ -18,7 +16,7 @@ from torch import Tensor
 from gossamer.training.chat.decoding import BatchDecoder
 from gossamer.training.chat.sampling import Sampling
 
-Script: TypeAlias = Generator[list[int], int, Any]
+type Script = Generator[list[int], int, Any]
 """Yields tokens to append, and is sent the token that the model would write after them."""
 
 DRAWING_TEMPERATURE_MIN = 0.6

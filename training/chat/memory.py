@@ -1,7 +1,5 @@
 """Chooses how a model that is loaded only for chatting or scoring is held in memory."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import structlog

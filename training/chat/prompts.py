@@ -1,7 +1,5 @@
 """Turns a conversation into a prompt that fits the model's context."""
 
-from __future__ import annotations
-
 import bisect
 import json
 import re

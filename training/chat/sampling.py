@@ -1,7 +1,5 @@
 """Chooses the next token from a model's logits."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Any

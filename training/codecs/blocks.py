@@ -4,8 +4,6 @@ All store the fp32 scales of all blocks, followed by the codes. Each block has i
 reduces precision only within that block.
 """
 
-from __future__ import annotations
-
 from abc import abstractmethod
 from dataclasses import dataclass
 from typing import ClassVar

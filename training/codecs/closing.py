@@ -3,8 +3,6 @@
 A blob does not name its codec. Its size does, because each closing codec is used only where it is larger than the last.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from gossamer.common.buffers import Data

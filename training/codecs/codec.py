@@ -8,8 +8,6 @@ rejected, and decoding either yields finite values or raises. Codecs use unfused
 on the CPU, so the same bytes decode to the same bits on every machine.
 """
 
-from __future__ import annotations
-
 import math
 import sys
 from typing import Protocol

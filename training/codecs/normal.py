@@ -4,8 +4,6 @@ The levels minimize the error for normally distributed values (Max, 1960), and p
 normal. For any input the error is smaller than the input, so error feedback eventually transmits all of it.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 import torch

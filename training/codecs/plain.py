@@ -1,7 +1,5 @@
 """Unquantized codecs: exact fp32, and bf16 rounded to nearest, ties to even."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 import torch

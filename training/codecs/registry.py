@@ -1,7 +1,5 @@
 """Maps the codec names of a run spec to codecs."""
 
-from __future__ import annotations
-
 from gossamer.training.codecs.blocks import E3M0, Int8
 from gossamer.training.codecs.codec import BlockCodec, Codec
 from gossamer.training.codecs.normal import NF2

@@ -4,8 +4,6 @@ This keeps 64% of the variance of normally distributed values. The error is alwa
 feedback eventually transmits all of it.
 """
 
-from __future__ import annotations
-
 import numpy as np
 import torch
 from torch import Tensor

@@ -5,8 +5,6 @@ the block, one for the sign, and three for the magnitude in sevenths of the bloc
 values of a block are within a small factor of each other, so uniform steps fit better than powers of two.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 import torch

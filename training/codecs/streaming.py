@@ -5,8 +5,6 @@ values. And ``STREAM_BLOCK`` is a multiple of every quantization block, so a blo
 alone as within the whole tensor.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable, Iterator, Sequence
 

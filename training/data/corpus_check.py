@@ -1,7 +1,5 @@
 """Checks all of a corpus before it is planned or shown: what it has twice, and where its size comes from."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable, Iterator
 from itertools import takewhile

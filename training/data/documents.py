@@ -1,11 +1,9 @@
 """Document types and the tokenizer interface, kept apart so that file readers and tokenizers stay independent."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import Any, NamedTuple, Protocol, TypeAlias
+from typing import Any, NamedTuple, Protocol
 
 import numpy as np
 from numpy.typing import NDArray
@@ -44,7 +42,7 @@ class ToolCall(NamedTuple):
         """Return the call as chat templates expect it, with the arguments decoded if they are a JSON object."""
         try:
             decoded = json.loads(self.arguments)
-        except (ValueError, RecursionError):
+        except ValueError, RecursionError:
             decoded = None
         arguments = decoded if isinstance(decoded, dict) else self.arguments
         call = {"type": "function", "function": {"name": self.name, "arguments": arguments}}
@@ -98,7 +96,7 @@ class Completion:
     completion: str
 
 
-Document: TypeAlias = Text | Conversation | Completion
+type Document = Text | Conversation | Completion
 
 
 def document_bytes(document: Document) -> bytes:

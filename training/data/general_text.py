@@ -4,8 +4,6 @@ The passages are in English, and a language model wrote them for this purpose. M
 also across releases, so the text must not change.
 """
 
-from __future__ import annotations
-
 from importlib import resources
 
 

@@ -1,7 +1,5 @@
 """Keeps a run's held-out records the same when its data changes. A new choice could include trained ones."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import replace
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Counts what was read and skipped while loading a node's data, and summarizes it in one line."""
 
-from __future__ import annotations
-
 import time
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator

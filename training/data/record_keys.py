@@ -4,8 +4,6 @@ The privacy ledger holds two keys for each trained record: the hashes of its doc
 tries these, and also the hashes of long lines and values, which may be the whole text of a record.
 """
 
-from __future__ import annotations
-
 import csv
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator
@@ -164,7 +162,7 @@ def _read(file: DataFile, columns: Columns) -> Iterator[tuple[object, Document |
 def _document(record: Record, reader: RecordReader) -> Document | None:
     try:
         return reader.document(record)
-    except (UnusableExample, PreferenceData):
+    except UnusableExample, PreferenceData:
         return None
 
 

@@ -4,8 +4,6 @@ No answer occurs twice. A model has to take the name, the cargo and the port fro
 that suits the trouble. The wording varies at random, so even a perfect model has a held-out loss above zero.
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import Sequence
 from itertools import product

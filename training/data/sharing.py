@@ -9,8 +9,6 @@ A member visits its stripes in a low-discrepancy order with a starting point of 
 each other yet therefore rarely collide, and any range of stripes has about the same share left to read.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Annotated, Protocol

@@ -1,9 +1,6 @@
 """Compares a fast computation with the plain one, on the device that will run it."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
-from typing import TypeAlias
 
 import torch
 from torch import Tensor
@@ -15,7 +12,7 @@ from gossamer.training.devices.selection import DeviceError
 TOLERANCES = {torch.float32: 1e-3, torch.float16: 1e-2, torch.bfloat16: 4e-2}
 """Relative errors, by the dtype of the computation. Rounding gives a fifth of these at most, and a fault far more."""
 
-Computation: TypeAlias = Callable[[], Sequence[Tensor]]
+type Computation = Callable[[], Sequence[Tensor]]
 
 
 def disagreement(

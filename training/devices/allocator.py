@@ -4,8 +4,6 @@ On Windows and under WSL2 the driver moves what does not fit into system memory.
 machine can hold without swapping, and it keeps buffers and a compiled graph for every shape that it has seen.
 """
 
-from __future__ import annotations
-
 import gc
 import os
 import platform

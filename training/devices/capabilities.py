@@ -1,7 +1,5 @@
 """Detects a device's free memory and number formats. ``training.inner.planner`` acts on the result."""
 
-from __future__ import annotations
-
 import functools
 import importlib.util
 from collections.abc import Iterator
@@ -125,7 +123,7 @@ def _fuses_attention(device: torch.device) -> bool:
             False,
         )  # No mask or dropout, causal, and not grouped.
         return cuda.can_use_efficient_attention(cuda.SDPAParams(*arguments))
-    except (RuntimeError, TypeError):
+    except RuntimeError, TypeError:
         return True
 
 

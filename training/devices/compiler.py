@@ -3,8 +3,6 @@
 It generates kernels with Triton, which in turn builds a small Python extension to launch them.
 """
 
-from __future__ import annotations
-
 import importlib.util
 import os
 import shutil

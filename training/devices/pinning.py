@@ -3,8 +3,6 @@
 The memory is registered after it is allocated, because torch's pinned allocator rounds sizes up to a power of two.
 """
 
-from __future__ import annotations
-
 import contextlib
 import mmap
 import weakref

@@ -5,8 +5,6 @@ Nodes that start together would otherwise all choose the first GPU, and each wou
 process because asking a GPU creates a CUDA context, which occupies memory until the process exits.
 """
 
-from __future__ import annotations
-
 import sys
 from collections import Counter
 from collections.abc import Mapping, Sequence

@@ -6,8 +6,6 @@ its process. The trainer's own processes therefore use a backend only after othe
 ``python -m gossamer.training.devices.process_group BACKEND FILE DEVICE RANK RANKS SECONDS`` is one rank of that test.
 """
 
-from __future__ import annotations
-
 import contextlib
 import faulthandler
 import os
@@ -19,7 +17,7 @@ import time
 from collections.abc import Sequence
 from datetime import timedelta
 from pathlib import Path
-from typing import Literal, TypeAlias, cast
+from typing import Literal, cast
 
 import psutil
 import torch
@@ -27,7 +25,7 @@ import torch.distributed as dist
 
 from gossamer.common.processes import module_command, module_environment
 
-Backend: TypeAlias = Literal["nccl", "nccl without P2P", "gloo"]
+type Backend = Literal["nccl", "nccl without P2P", "gloo"]
 
 COMMAND = module_command("gossamer.training.devices.process_group")
 COLLECTIVE_TIMEOUT = timedelta(hours=1)

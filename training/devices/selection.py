@@ -1,7 +1,5 @@
 """Resolves the ``device`` setting to a device of this machine."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Sequence
 

@@ -1,7 +1,5 @@
 """Chooses the devices that train together as one member, and describes them as one machine for the planner."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import replace
 

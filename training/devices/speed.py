@@ -1,7 +1,5 @@
 """Brief measurements of how fast a device multiplies, and how fast weights can reach it."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import random

@@ -4,8 +4,6 @@
 arguments for ``pip install``.
 """
 
-from __future__ import annotations
-
 import contextlib
 import re
 import shutil
@@ -16,11 +14,11 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Literal
 
-TORCH_FOR_TRITON = "2.14.1"
-"""On Windows, the extra ``triton`` needs this minor version."""
-TORCH = "2.14.1" if sys.platform == "darwin" else "2.13.0"
-"""The tested version, as in constraints.txt. The builds below are those of this version."""
-CUDA_13, CUDA_12, ROCM = "cu130", "cu126", "rocm7.2"
+TORCH = "2.16.0"
+"""The tested version, as in constraints.txt."""
+OLDER_TORCH = "2.14.1"
+"""The last version for CUDA 12. It also has the build for ROCm below, and Triton for Windows needs it."""
+CUDA_13, CUDA_12, ROCM = "cu132", "cu126", "rocm7.2"
 """PyPI has the first for Linux. The others, and all builds for Windows, are only in PyTorch's own index."""
 DRIVER_MIN = {11: 450, 12: 525, 13: 580}
 """The oldest NVIDIA driver for each major version of CUDA."""
@@ -95,8 +93,12 @@ def choose_build(gpus: Sequence[Gpu]) -> str | None:
 
 def pip_arguments(build: str) -> str:
     """Return the arguments for ``pip install``. The version includes the build, so pip replaces any other build."""
-    version = TORCH_FOR_TRITON if sys.platform == "win32" else TORCH
+    version = TORCH if _is_on_pypi(build) else OLDER_TORCH
     return f"torch=={version}+{build} --index-url https://download.pytorch.org/whl/{build}"
+
+
+def _is_on_pypi(build: str) -> bool:
+    return build == CUDA_13 and sys.platform != "win32"
 
 
 def query_nvidia_smi(fields: str) -> str | None:
@@ -107,7 +109,7 @@ def query_nvidia_smi(fields: str) -> str | None:
     command = [program, f"--query-gpu={fields}", "--format=csv,noheader"]
     try:
         result = subprocess.run(command, capture_output=True, timeout=NVIDIA_SMI_S_MAX, check=False)  # noqa: S603
-    except (OSError, subprocess.TimeoutExpired):
+    except OSError, subprocess.TimeoutExpired:
         return None
     return result.stdout.decode(errors="replace")
 
@@ -169,9 +171,9 @@ def main() -> None:
     if gpus:
         names = ", ".join(dict.fromkeys(gpu.name for gpu in gpus))
         choice = f"its {build} build" if build else "its default build; to see why, run: gossamer doctor"
-        sys.stderr.write(f"found {names}; installing torch {TORCH} in {choice}\n")
+        sys.stderr.write(f"found {names}; installing torch in {choice}\n")
     # The default build comes from wherever pip is configured to look, such as a mirror of PyPI.
-    is_default = build is None or (build == CUDA_13 and sys.platform != "win32")
+    is_default = build is None or _is_on_pypi(build)
     sys.stdout.write(f"torch=={TORCH}\n" if is_default else f"{pip_arguments(str(build))}\n")
 
 

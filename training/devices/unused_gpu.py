@@ -1,7 +1,5 @@
 """Diagnoses why the installed torch cannot use this machine's GPU, and suggests a fix."""
 
-from __future__ import annotations
-
 import os
 import re
 import sys

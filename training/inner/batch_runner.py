@@ -1,12 +1,9 @@
 """Runs batches in micro-batches and passes over streamed layers, and uses less memory whenever it runs out."""
 
-from __future__ import annotations
-
 import contextlib
 import gc
 from collections.abc import Callable, Iterable, Iterator
 from functools import partial
-from typing import TypeVar
 
 import structlog
 import torch
@@ -26,8 +23,6 @@ from gossamer.training.models.streaming.layer_stream import using_weights
 from gossamer.training.models.streaming.loading import stream_of
 from gossamer.training.models.streaming.self_test import check_streaming
 from gossamer.training.models.streaming.shared_pass import Autocast, SharedPasses
-
-T = TypeVar("T")
 
 STILL_STORED_SHARE = 0.75
 """After running out of memory, this fraction of the layers that stored their activations continues to do so."""
@@ -96,7 +91,7 @@ class BatchRunner:
         )
         return list(_passes_of(parts, self._pass_rows if self.is_streaming else 1))
 
-    def train(self, batches: Iterable[Batch], work: Callable[[Batch], T]) -> list[T]:
+    def train[T](self, batches: Iterable[Batch], work: Callable[[Batch], T]) -> list[T]:
         """Return ``work`` for each micro-batch. It must call the model once, and run the backward pass."""
         self._check_base_files()
         results = self._run(batches, self.rows, work, self._precision.autocast)
@@ -109,7 +104,7 @@ class BatchRunner:
         self._run([batch], None, work, self._precision.autocast)
         self._check_base_files()
 
-    def evaluate(
+    def evaluate[T](
         self, weights: dict[str, Tensor], batches: Iterable[Batch], work: Callable[[Batch], T]
     ) -> list[T]:
         """Return ``work`` for each micro-batch. It must call the model once, with ``weights``."""
@@ -119,7 +114,7 @@ class BatchRunner:
         with using_weights(self._model, values):
             return self._run(batches, self._evaluation_rows or self.rows, work, contextlib.nullcontext)
 
-    def within_memory(self, attempt: Callable[[], T], *, is_evaluation: bool = False) -> T:
+    def within_memory[T](self, attempt: Callable[[], T], *, is_evaluation: bool = False) -> T:
         """Repeat ``attempt`` with less memory for as long as it runs out, and there is a way to use less.
 
         After any other error, a compiled step is repeated eagerly.
@@ -148,7 +143,7 @@ class BatchRunner:
             ):
                 raise failure
 
-    def _run(
+    def _run[T](
         self, batches: Iterable[Batch], rows: int | None, work: Callable[[Batch], T], autocast: Autocast
     ) -> list[T]:
         parts = (part for batch in batches for part in micro_batches(batch, rows))

@@ -5,8 +5,6 @@ stays outside the graphs, because the documents' lengths change with every batch
 All graphs are compiled before the comparison. A later input that suits none of them is processed eagerly.
 """
 
-from __future__ import annotations
-
 import os
 import time
 from collections.abc import Callable, Sequence

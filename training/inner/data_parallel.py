@@ -7,8 +7,6 @@ has changed, so all ranks apply a change at the same step. Results equal those o
 Rank 0 may suspend a step for longer than a collective would wait, so it also announces when its part is complete.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Sequence
 from typing import Any, Literal

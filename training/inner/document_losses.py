@@ -1,7 +1,5 @@
 """The held-out loss of each document, from which the noise of a comparison between two models is estimated."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import closing

@@ -1,7 +1,5 @@
 """Counts the steps whose gradient was not finite, and decides when there are too many to go on."""
 
-from __future__ import annotations
-
 from collections import deque
 
 import structlog

@@ -1,10 +1,8 @@
 """Held-out loss and accuracy, computed the same way in every training mode."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator
 from functools import partial
-from typing import Any, TypeAlias
+from typing import Any
 
 import torch
 from blake3 import blake3
@@ -31,7 +29,7 @@ SAMPLE_PIECES_MIN = 8
 """If the sample has enough rows, they come from at least this many places in the held-out data."""
 
 
-RunBatches: TypeAlias = Callable[[dict[str, Tensor], Iterable[Batch], Callable[[Batch], Any]], list[Any]]
+type RunBatches = Callable[[dict[str, Tensor], Iterable[Batch], Callable[[Batch], Any]], list[Any]]
 """Applies a function that calls the model with these weights to the batches, or to consecutive parts of them."""
 
 

@@ -1,7 +1,5 @@
 """Micro-batching and activation checkpointing. Neither changes the result, apart from rounding."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from functools import partial
 from typing import Any

@@ -4,8 +4,6 @@ The layers are checked in a small model with random weights. In the real one the
 hide faults, and the weights may be streamed.
 """
 
-from __future__ import annotations
-
 import importlib.util
 import sys
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Rebuilds the values that a model's trained parameters had before training, so that no copy needs to be kept."""
 
-from __future__ import annotations
-
 import torch
 from torch import Tensor
 

@@ -1,7 +1,5 @@
 """Next-token prediction with a Hugging Face causal language model. Losses average over the loss mask."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Iterator
 from pathlib import Path

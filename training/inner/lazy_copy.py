@@ -4,8 +4,6 @@ Most of a training step only reads the weights, so another thread can copy them 
 weights, the writer finishes any copies that are still pending.
 """
 
-from __future__ import annotations
-
 import threading
 import weakref
 from collections import deque

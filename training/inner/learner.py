@@ -5,8 +5,6 @@ vector. A learner does not deal with peers. It is not thread-safe, except that `
 ``snapshot`` may be used concurrently with training.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from typing import Protocol

@@ -10,8 +10,6 @@ that format and, except on CUDA, copies the whole head to fp32.
 Shape suffixes: N tokens, D width, V vocabulary.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Iterator
 from functools import partial

@@ -5,8 +5,6 @@ The iteration moves a matrix's singular values close to 1 without an SVD. Matric
 Shape suffixes: N matrices, R rows, C columns, R <= C.
 """
 
-from __future__ import annotations
-
 import math
 from collections import Counter, defaultdict
 from collections.abc import Iterator, Sequence

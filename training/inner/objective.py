@@ -1,7 +1,5 @@
 """The objective of a run: how a step's batches become the gradient that the optimizer receives."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Protocol
 

@@ -1,7 +1,5 @@
 """An unfinished step. It can be suspended between two micro-batches, and within Muon's update of a large model."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field

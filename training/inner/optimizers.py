@@ -6,14 +6,12 @@ matrices and embeddings. The trainer supplies finite, clipped gradients, so a st
 non-finite.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
 from itertools import compress
-from typing import NamedTuple, Protocol, TypeVar
+from typing import NamedTuple, Protocol
 
 import torch
 from torch import Tensor
@@ -40,8 +38,6 @@ EPSILON = 1e-8
 
 _DECAYED = ("weight", "embedding")
 _MOMENTUM_NAMES = frozenset({"momentum", "adam_mean", "muon_momentum"})
-
-T = TypeVar("T")
 
 
 class Optimizer(Protocol):
@@ -188,7 +184,9 @@ class _ParameterGroup:
     """Step counters for bias correction; torch keeps one per block."""
 
 
-def _blocks(spans: Sequence[TensorSpan], key: Callable[[TensorSpan], T]) -> Iterator[tuple[slice, slice, T]]:
+def _blocks[T](
+    spans: Sequence[TensorSpan], key: Callable[[TensorSpan], T]
+) -> Iterator[tuple[slice, slice, T]]:
     """Join adjacent spans with the same ``key`` into blocks.
 
     Yields each block's slice of the full vector, its slice of a vector that holds only ``spans``, and its key.

@@ -4,8 +4,6 @@ The fastest form that fits is chosen: resident, resident in 4 bits, streamed fro
 needs only the model's dimensions, so a model that is too large is rejected before it is downloaded.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, replace

@@ -6,16 +6,14 @@ step. Here the step is repeated with a lower scale instead, because merges weigh
 has trained on. If the forward pass overflows, no scale can help, and fp16 is turned off.
 """
 
-from __future__ import annotations
-
 import contextlib
-from typing import Any, Literal, TypeAlias
+from typing import Any, Literal
 
 import structlog
 import torch
 from torch import Tensor, nn
 
-HalfDtype: TypeAlias = Literal["bf16", "fp16"]
+type HalfDtype = Literal["bf16", "fp16"]
 HALF_DTYPES: dict[HalfDtype, torch.dtype] = {"bf16": torch.bfloat16, "fp16": torch.float16}
 
 SCALE_MIN, SCALE_INITIAL, SCALE_MAX = 1, 1 << 16, 1 << 24

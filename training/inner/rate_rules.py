@@ -4,8 +4,6 @@ Both optimizers move every weight by about the same amount. Larger base weights 
 narrower and shallower models, whose outputs add up fewer such changes.
 """
 
-from __future__ import annotations
-
 import math
 import re
 from collections.abc import Iterable, Mapping

@@ -1,7 +1,5 @@
 """Measures what limits the learning rate of trained rows. Only the base model counts, so all members agree."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 

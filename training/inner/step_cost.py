@@ -1,7 +1,5 @@
 """Predicts the time of a training step, and how much of it streaming adds."""
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass
 

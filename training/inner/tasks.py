@@ -5,11 +5,9 @@ classification (of the next byte, the next token or an example), so all share on
 hold no training state: a batch is a pure function of its number, or of the numbers of its sequences.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
-from typing import Protocol, TypeAlias
+from typing import Protocol
 
 import torch
 from blake3 import blake3
@@ -48,7 +46,7 @@ EVALUATION_TOKENS = 4096
 EVALUATION_ACTIVATIONS = 1 << 22
 """Limit on the activations of an MLP's widest layer in one evaluation forward pass."""
 
-TaskData: TypeAlias = Corpus | LabelledData | DataLocation
+type TaskData = Corpus | LabelledData | DataLocation
 
 
 class TaskError(GossamerError):

@@ -12,8 +12,6 @@ Invariants:
   It does not hold with a replay, whose texts depend on the time that there was to write them.
 """
 
-from __future__ import annotations
-
 import gc
 import math
 import os
@@ -22,7 +20,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from functools import cached_property, partial
 from pathlib import Path
-from typing import Annotated, Any, Self, TypeVar
+from typing import Annotated, Any, Self
 
 import msgspec
 import structlog
@@ -93,7 +91,6 @@ NORM_BLOCK = 1 << 20
 
 log = structlog.get_logger()
 
-T = TypeVar("T")
 Counter = Annotated[int, Meta(ge=0, le=2**62)]
 
 
@@ -522,7 +519,7 @@ class Trainer:
             sample, pieces=[partial(self._evaluate_within_memory, piece) for piece in sample.pieces]
         )
 
-    def _evaluate_within_memory(self, evaluate: Callable[..., T], *arguments: object) -> T:
+    def _evaluate_within_memory[T](self, evaluate: Callable[..., T], *arguments: object) -> T:
         remedy = "set measure = [] in config.toml; then resume from the last checkpoint: gossamer run"
         with explain_out_of_memory("measuring the held-out loss", remedy=remedy):
             return self._runner.within_memory(partial(evaluate, *arguments), is_evaluation=True)

@@ -9,8 +9,6 @@ Matrices of equal shape are processed together. Only the periodic eigendecomposi
 Shape suffixes: N matrices, R rank, W width, K leading directions.
 """
 
-from __future__ import annotations
-
 import math
 import re
 from collections import defaultdict

@@ -1,7 +1,5 @@
 """Describes what a run asks of a device, from the model's config alone, so that no weights need to be downloaded."""
 
-from __future__ import annotations
-
 import json
 import math
 from collections.abc import Collection, Iterable, Iterator

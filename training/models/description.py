@@ -1,7 +1,5 @@
 """Derives what a trained model says about itself. The config of one from scratch was written for another model."""
 
-from __future__ import annotations
-
 import json
 from dataclasses import replace
 from itertools import chain

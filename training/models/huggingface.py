@@ -8,8 +8,6 @@ network, because every call passes a config and weights instead of a model name.
 variables are deliberately not set, because ``node.downloads.hub`` downloads with huggingface_hub in this process.
 """
 
-from __future__ import annotations
-
 import contextlib
 import importlib
 import inspect

@@ -4,8 +4,6 @@ The test model has the real depth, width and heads. To be cheap at any size, it 
 feed-forward layers, and equal layers share their weights.
 """
 
-from __future__ import annotations
-
 import json
 from itertools import chain
 from typing import Any

@@ -1,7 +1,5 @@
 """Normal samples that are the same on all machines. PyTorch's own depend on the CPU's vector instructions."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from statistics import NormalDist

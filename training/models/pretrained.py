@@ -8,8 +8,6 @@ The extra files are stored under a key of the config, if there are any.
 Attachments (``training.models.attachments``) are in the blob only if the run spec sets ``model.attachments``.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace

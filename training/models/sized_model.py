@@ -5,8 +5,6 @@ because every merge would have to send a separate head. A spec names only the si
 would be another run.
 """
 
-from __future__ import annotations
-
 import json
 import math
 from dataclasses import dataclass, replace

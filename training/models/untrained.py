@@ -1,7 +1,5 @@
 """Makes a model with random weights from the config and the tokenizer of another."""
 
-from __future__ import annotations
-
 import json
 from dataclasses import replace
 from pathlib import Path

@@ -9,8 +9,6 @@ A member that cannot backpropagate measures the slope along a narrow direction w
 Both normalize their steps, and divide them by the square root of the number of members.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from dataclasses import dataclass

@@ -9,8 +9,6 @@ arithmetic and a table that is part of the protocol, so every machine moves a pa
 Encoding may use floats, because only a probe's author encodes it.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from typing import Literal

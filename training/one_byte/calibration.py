@@ -11,8 +11,6 @@ length s then changes the predictions by about s^2 / 2 nats in any model, so one
 Shape suffixes: R rank, N the width of a layer's input or output, T tokens.
 """
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack
@@ -46,7 +44,7 @@ def calibrate(model: SubspaceTrainer, seed: int, progress: Callable[[int, int], 
         one_round = _Round(model, side, packed)
         for number in itertools.islice(numbers, count):
             one_round.add(number)
-        measured[one_round.known] = [*map(Basis, packed, one_round.whitenings())]
+        measured[one_round.known] = [*map(Basis, packed, one_round.whitenings(), strict=False)]
         packed = [*map(_pack, one_round.found())]
     return pack_subspace(measured["inputs"], measured["outputs"])
 

@@ -11,8 +11,6 @@ byte: a sign, a kind, and the length of a move along a direction of +-1 and 0 th
 Moves are added in 64-bit integers, which no number of probes that a run allows can overflow.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator
 from functools import reduce

@@ -9,11 +9,8 @@ depends only on the key and its index, so any slice can be generated on its own.
 Shape suffixes: R directions, W words, N = 64 W signs.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from functools import partial
-from typing import TypeAlias
 
 import torch
 from blake3 import blake3
@@ -35,7 +32,7 @@ GPU_BLOCK_FACTOR = 64
 Key = tuple[int, int]
 """The start and step of the sequence, as signed 64-bit integers. The step is odd."""
 
-Perturb: TypeAlias = Callable[[Tensor, int, float, Tensor], None]
+type Perturb = Callable[[Tensor, int, float, Tensor], None]
 """``perturb(weights, first_word, step, out)`` writes ``weights + step * direction`` to ``out``."""
 
 

@@ -10,8 +10,6 @@ The torch implementation assumes two's-complement int32. It sums moves with an f
 exact in any order as long as the sums stay below 2^24.
 """
 
-from __future__ import annotations
-
 import math
 from bisect import bisect_right
 from collections.abc import Iterator, Mapping, Sequence

@@ -6,8 +6,6 @@ apply each probe once, undo it only after applying it, and call one method at a 
 on I/O, reads a clock or deals with peers; it knows probe logs only by name.
 """
 
-from __future__ import annotations
-
 import math
 from bisect import bisect_right
 from collections.abc import Mapping, Sequence

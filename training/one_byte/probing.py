@@ -11,8 +11,6 @@ there is nothing to undo, and the extra memory is the largest layer plus the par
 layer is a member of a ``ModuleList``. It must run once per forward pass and read its parameters only then.
 """
 
-from __future__ import annotations
-
 import functools
 import itertools
 import math

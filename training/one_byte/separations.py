@@ -4,8 +4,6 @@ Probes add up. Two sides of a partition both learn whatever their data has in co
 When they meet again, each member therefore retracts enough of its own progress to turn the sum into an average.
 """
 
-from __future__ import annotations
-
 import msgspec
 from torch import Tensor
 

@@ -13,8 +13,6 @@ all models about the same effect on the predictions (``training.one_byte.calibra
 Shape suffixes: L layers, R rank, N the width of a layer's input or output.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 

@@ -1,7 +1,5 @@
 """The built-in trainer in a one-byte run with adapters. It only measures, and the node takes the steps."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from functools import partial
 from typing import NamedTuple

@@ -5,8 +5,6 @@ element. Fused operations (``alpha=``, ``lerp``, ``addcmul``) and reductions are
 rounding varies between CPUs.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import NamedTuple
 

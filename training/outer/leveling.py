@@ -1,7 +1,5 @@
 """The averaging weights under variance correction in runs that do not use ``unequal_steps``. It needs no torch."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 LEVELED_DIVISOR = 3

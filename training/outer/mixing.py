@@ -13,8 +13,6 @@ Both rules are bit-for-bit invariant to the order of the inputs, because each te
 order of (variance, mean).
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from dataclasses import dataclass

@@ -4,8 +4,6 @@ It is BLAKE3 of the weights. With ``outer.shards``, it is BLAKE3 of the hashes o
 need not hash the shards that it has left unchanged.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left, bisect_right
 from collections.abc import Sequence
 from itertools import accumulate, pairwise

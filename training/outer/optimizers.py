@@ -11,8 +11,6 @@ With the pseudo-gradient Delta = parent - average, where parent is the previous 
   it towards the others (Kolehmainen et al., arXiv 2506.10911, equation 2).
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 

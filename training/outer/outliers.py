@@ -11,8 +11,6 @@ Both checks assume a similar majority. A few honest members with very different 
 run can turn the checks off (``RunSpec.outliers``).
 """
 
-from __future__ import annotations
-
 import math
 import statistics
 from collections import deque

@@ -4,8 +4,6 @@ Everything is processed block by block, so memory use beyond the inputs and outp
 partition. Contributions are read twice: one at a time for validation, then together for averaging.
 """
 
-from __future__ import annotations
-
 import math
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence

@@ -5,8 +5,6 @@ averaging is element-wise. They may split a tensor. A *shard* is a run of consec
 together: the whole model, a fragment with ``outer.streaming``, or an equal part with ``outer.shards``.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from itertools import pairwise

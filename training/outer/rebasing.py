@@ -4,8 +4,6 @@ Training is paused during a rebase. Both operands may therefore be lazy, so that
 memory computes them and updates the weights.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from torch import Tensor

@@ -4,8 +4,6 @@ A residual changes whenever its partition is summed here, so one in a file is wr
 owners, a member sums at most about half of the model. That much stays in memory, and the rest is rarely written.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from gossamer.common.size_policy import SizePolicy

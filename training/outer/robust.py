@@ -8,8 +8,6 @@ Other members must be able to reproduce a sum bit for bit. Squares are therefore
 come from integer dot products, which are exact in any order.
 """
 
-from __future__ import annotations
-
 import math
 import random
 import statistics

@@ -9,8 +9,6 @@ becomes part of the next pseudo-gradient. An owner adds the error of its sum to 
 (``training.outer.partition_sums``).
 """
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, replace

@@ -8,8 +8,6 @@ A fixed outer momentum makes up for long intervals. It only compounds the inner 
 apart or there is nothing to average. With ``outer.variance_correction = "momentum"``, it is measured instead.
 """
 
-from __future__ import annotations
-
 import math
 import statistics
 from collections import deque

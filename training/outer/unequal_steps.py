@@ -4,8 +4,6 @@ A pseudo-gradient is a sum over steps, so the plain mean has the right direction
 which would cost a fast member more progress than they add. It is therefore stretched to the fastest members' length.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 

@@ -13,8 +13,6 @@ Because the correction sets the length, the averaging weights only choose the di
 Replicas of a sum must be bit-identical, so squares are exact in fp64 and are added strictly in order.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass

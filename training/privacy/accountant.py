@@ -1,7 +1,5 @@
 """Computes the ε of DP-SGD with Opacus's PRV accountant (Gopi et al., arXiv 2106.02848). No I/O."""
 
-from __future__ import annotations
-
 import functools
 import math
 import warnings

@@ -3,8 +3,6 @@
 The member derives all of this itself. A run spec can lower the limit, but never raise it.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping
 from dataclasses import dataclass

@@ -8,8 +8,6 @@ in common with it, so that moving, renaming, extending or rereading the files do
 (``data.record_keys``). A run's records also stay protected from runs without noise, until the user releases them.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 from collections.abc import Callable, Iterator
@@ -25,6 +23,7 @@ from numpy.typing import NDArray
 from gossamer.common.errors import GossamerError
 from gossamer.common.private_file import write_atomically
 from gossamer.common.system.access import create_private_folder
+from gossamer.common.system.files import exists
 from gossamer.training.privacy.spent import PrivacySpent
 
 Keys = NDArray[np.uint64]
@@ -57,8 +56,8 @@ class Ledger:
         self._folder = folder
 
     def account(self, run: bytes) -> RunAccount | None:
-        file = self._file_of(run)
-        return self._read(file) if file.exists() else None
+        with _explained(file := self._file_of(run)):
+            return self._read(file) if exists(file) else None
 
     def spent(self, run: bytes) -> PrivacySpent | None:
         return account.spent if (account := self.account(run)) else None
@@ -120,7 +119,7 @@ class Ledger:
 
     def _account_files(self) -> list[Path]:
         with _explained(self._folder):
-            names = sorted(os.listdir(self._folder)) if self._folder.exists() else []
+            names = sorted(os.listdir(self._folder)) if exists(self._folder) else []
         return [self._folder / name for name in names if name.endswith(".json")]
 
     def _keys_of_run(self, file: Path) -> Keys:
@@ -133,7 +132,7 @@ class Ledger:
 
     def _optional(self, file: Path) -> bytes:
         with _explained(file):
-            return file.read_bytes() if file.exists() else b""
+            return file.read_bytes() if exists(file) else b""
 
     def _read(self, file: Path) -> RunAccount:
         with _explained(file):

@@ -1,7 +1,5 @@
 """Finds protected records in the data of a run without differential privacy."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator, Sequence
 from itertools import islice

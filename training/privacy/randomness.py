@@ -1,16 +1,13 @@
 """The secret randomness of DP-SGD. Nothing here is seeded, because peers know the run's seed."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
-from typing import TypeAlias
 
 import numpy as np
 import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
-Entropy: TypeAlias = Callable[[int], bytes]
+type Entropy = Callable[[int], bytes]
 """Returns that many random bytes, as ``os.urandom`` does. Only simulations and tests use another."""
 
 NOISE_BLOCK = 1 << 20
@@ -18,7 +15,7 @@ NOISE_BLOCK = 1 << 20
 
 def uniform(entropy: Entropy, count: int) -> NDArray[np.float64]:
     """Return values with 52 random bits, strictly between 0 and 1."""
-    words = np.frombuffer(entropy(8 * count), "<u8")
+    words: NDArray[np.uint64] = np.frombuffer(entropy(8 * count), "<u8")
     return ((words >> np.uint64(12)).astype(np.float64) + 0.5) * 2.0**-52
 
 

@@ -1,7 +1,5 @@
 """What a member has spent of its privacy budget. This module is light, because the status refers to it."""
 
-from __future__ import annotations
-
 import math
 
 import msgspec

@@ -1,7 +1,5 @@
 """Copies a local base model into an export of adapters, which could otherwise name it only by its path."""
 
-from __future__ import annotations
-
 import shutil
 from collections.abc import Sequence
 from pathlib import Path

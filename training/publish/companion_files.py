@@ -1,7 +1,5 @@
 """The files that programs need next to a model's weights: config, tokenizer, templates and license."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from contextlib import ExitStack, closing, suppress
 from pathlib import Path

@@ -4,8 +4,6 @@ A base model often has a chat template but stops only at its end-of-text token. 
 would then continue past the end of its answer.
 """
 
-from __future__ import annotations
-
 import json
 from typing import Any
 

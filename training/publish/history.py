@@ -3,8 +3,6 @@
 It is kept in the tokenizer's config, like the private runs, and holds only what the model card shows.
 """
 
-from __future__ import annotations
-
 import json
 from typing import Literal
 

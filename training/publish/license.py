@@ -1,7 +1,5 @@
 """The license of a base model, which also applies to a model that is fine-tuned from it."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """Removes the paths that libraries leave in a model's configs. They reveal login names, and work nowhere else."""
 
-from __future__ import annotations
-
 import json
 import re
 from typing import Any

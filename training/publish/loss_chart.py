@@ -1,7 +1,5 @@
 """The model card's chart: each member's training loss and the merged model's held-out loss, by step."""
 
-from __future__ import annotations
-
 import io
 from typing import TYPE_CHECKING
 

@@ -3,8 +3,6 @@
 User-supplied text, such as file names and display names, is escaped in both the YAML front matter and the Markdown.
 """
 
-from __future__ import annotations
-
 import json
 import re
 import shlex

@@ -5,8 +5,6 @@ A LoRA run exports either the adapters in peft's format or the full model with t
 a base model on the hub, and come with any other. An earlier export is replaced only once the new one is complete.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace

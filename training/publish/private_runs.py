@@ -4,8 +4,6 @@ An export lists them in its tokenizer's config. Adapters have that file too, and
 that starts from the export.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Sequence
 from typing import Annotated

@@ -4,8 +4,6 @@ Each export leaves a hidden receipt with its run and the hashes of its files. A 
 move in, and keeps the hashes of those that they replace, so an interrupted export can be repeated.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Iterator, Sequence
 from functools import partial

@@ -1,7 +1,5 @@
 """Writes a sharded safetensors checkpoint block by block. The safetensors library needs a whole shard in memory."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Mapping
 from pathlib import Path
 

@@ -5,8 +5,6 @@ names, and adds every token that the other files mention. An export therefore na
 only the tokens that training had.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Container
 from typing import Any

@@ -3,8 +3,6 @@
 The command line watches the temporary paths to show progress.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import shutil

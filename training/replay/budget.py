@@ -1,7 +1,5 @@
 """How much is replayed, and when the untrained model writes. No I/O."""
 
-from __future__ import annotations
-
 import math
 from typing import NamedTuple
 

@@ -6,8 +6,6 @@ targets from them anew, so repetition teaches the model's probabilities instead 
 Shape suffixes: R sequences, T tokens, K draws.
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import Sequence
 from pathlib import Path

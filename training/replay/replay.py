@@ -1,7 +1,5 @@
 """A trainer's replay. Its sequences come on top of a step's own, and count in neither its loss nor its tokens."""
 
-from __future__ import annotations
-
 import math
 import random
 import time

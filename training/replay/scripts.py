@@ -1,17 +1,13 @@
 """What the untrained model is made to write: whole chats if it can chat, and otherwise plain texts."""
 
-from __future__ import annotations
-
 import random
 from functools import cached_property
-from typing import Protocol, TypeVar
+from typing import Protocol
 
 from gossamer.training.chat.lockstep import Script, until
 from gossamer.training.chat.prompts import ChatFormat, Markup
 from gossamer.training.chat.sampling import Sampling
 from gossamer.training.replay.topics import QUESTION_OPENINGS, TEXT_OPENINGS
-
-T = TypeVar("T")
 
 QUESTION_TOKENS_MAX = 40
 ANSWER_TOKENS_MAX = 1024
@@ -74,7 +70,7 @@ class Chats:
         return list(self._tokenizer.encode(text, add_special_tokens=False).ids)
 
 
-def _varied(choices: list[T], count: int, rng: random.Random) -> list[T]:
+def _varied[T](choices: list[T], count: int, rng: random.Random) -> list[T]:
     """Repeat none before all have been chosen."""
     shuffled = rng.sample(choices, len(choices))
     return [shuffled[number % len(shuffled)] for number in range(count)]

@@ -1,7 +1,5 @@
 """Lets the untrained model write for the pool, between steps, when the memory of their activations is free."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable, Iterator
 from contextlib import closing

@@ -3,8 +3,6 @@
 They depend on the model and the data, so they are written into the spec. docs/TEACHING.md gives the reasons.
 """
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass
 

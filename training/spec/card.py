@@ -1,7 +1,5 @@
 """The ``[card]`` section of a run spec. Docstrings here are user documentation."""
 
-from __future__ import annotations
-
 from typing import Annotated
 
 from msgspec import Meta

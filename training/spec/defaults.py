@@ -1,7 +1,5 @@
 """The specs of new runs: the defaults, and the values that depend on the model and the machine."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from typing import Literal

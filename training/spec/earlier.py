@@ -1,7 +1,5 @@
 """The ``[earlier]`` section of a continued run's spec: the training behind the weights that it starts from."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from typing import Annotated, Literal
 

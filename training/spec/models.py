@@ -1,9 +1,7 @@
 """The ``[model]`` section of a run spec, with one class per kind of model. Docstrings here are user documentation."""
 
-from __future__ import annotations
-
 import itertools
-from typing import Annotated, ClassVar, Literal, TypeAlias
+from typing import Annotated, ClassVar, Literal
 
 import msgspec
 from msgspec import UNSET, Meta, UnsetType
@@ -137,8 +135,8 @@ class LoraSpec(Section, frozen=True):
         return bool(self.train_tokens or self.train_rows)
 
 
-HubModelName: TypeAlias = Annotated[str, Meta(pattern=r"^[A-Za-z0-9][\w.-]*(/[\w.-]+)?\Z", max_length=128)]
-TokenText: TypeAlias = Annotated[str, Meta(min_length=1, max_length=128)]
+type HubModelName = Annotated[str, Meta(pattern=r"^[A-Za-z0-9][\w.-]*(/[\w.-]+)?\Z", max_length=128)]
+type TokenText = Annotated[str, Meta(min_length=1, max_length=128)]
 
 
 class HuggingFaceSpec(Section, frozen=True, kw_only=True, tag_field="kind", tag="huggingface"):
@@ -251,7 +249,7 @@ class CustomSpec(Section, frozen=True, kw_only=True, tag_field="kind", tag="cust
         return 1
 
 
-ModelSpec: TypeAlias = GptSpec | MlpSpec | HuggingFaceSpec | CustomSpec
+type ModelSpec = GptSpec | MlpSpec | HuggingFaceSpec | CustomSpec
 """Each has a ``unit``, which is what its loss is averaged over."""
 
 

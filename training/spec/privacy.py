@@ -1,7 +1,5 @@
 """The ``[privacy]`` section of a run spec, and the values for new runs that have it."""
 
-from __future__ import annotations
-
 import math
 from typing import Annotated
 

@@ -8,12 +8,10 @@ their pseudo-gradients as often as their connections allow. Learning rates are t
 node scales them with the swarm. docs/ALGORITHMS.md gives the reasons for these values.
 """
 
-from __future__ import annotations
-
 import math
-from typing import Any, TypeAlias
+from typing import Any
 
-Table: TypeAlias = dict[str, Any]
+type Table = dict[str, Any]
 
 MERGE_STEPS_MIN = 2
 """The shortest interval between merges. Each doubling costs the swarm some of its advantage over one machine."""

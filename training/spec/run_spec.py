@@ -5,8 +5,6 @@ It holds neither code nor per-node settings (ports, devices, data paths). Bytes 
 local file, but the caller must compare ``run_id`` to verify that they belong to the expected run.
 """
 
-from __future__ import annotations
-
 import math
 from functools import cached_property
 from pathlib import Path

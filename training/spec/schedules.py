@@ -8,8 +8,6 @@ evenly spaced with the last at the end of the phase.
 ``late-heavy`` follows arXiv 2507.06542, which finds that late communication matters most for local models.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import overload

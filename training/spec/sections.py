@@ -7,10 +7,8 @@ Some sections have several kinds, selected by one key such as ``model.kind`` or 
 omit that key to get the default kind; the canonical bytes always include it.
 """
 
-from __future__ import annotations
-
 import math
-from typing import Annotated, Literal, TypeAlias
+from typing import Annotated, Literal
 
 from msgspec import UNSET, Meta, UnsetType
 from msgspec.structs import replace
@@ -114,16 +112,16 @@ class NpzDataSpec(Section, frozen=True, kw_only=True, tag_field="source", tag="n
     """The most held-out examples that one evaluation reads."""
 
 
-DataSpec: TypeAlias = StdlibDataSpec | TextDataSpec | JsonlDataSpec | NpzDataSpec
+type DataSpec = StdlibDataSpec | TextDataSpec | JsonlDataSpec | NpzDataSpec
 
 
-LearningRate: TypeAlias = Annotated[float, Meta(gt=0, le=1)]
-Steps: TypeAlias = Annotated[int, Meta(ge=0, le=1_000_000)]
-Decay: TypeAlias = Annotated[float, Meta(ge=0, le=1)]
-ClipNorm: TypeAlias = Annotated[float, Meta(gt=0, le=1000)]
-Fraction: TypeAlias = Annotated[float, Meta(ge=0, le=1)]
-DecayShare: TypeAlias = Annotated[float, Meta(gt=0, le=1)]
-Momentum: TypeAlias = Annotated[float, Meta(ge=0, lt=1)]
+type LearningRate = Annotated[float, Meta(gt=0, le=1)]
+type Steps = Annotated[int, Meta(ge=0, le=1_000_000)]
+type Decay = Annotated[float, Meta(ge=0, le=1)]
+type ClipNorm = Annotated[float, Meta(gt=0, le=1000)]
+type Fraction = Annotated[float, Meta(ge=0, le=1)]
+type DecayShare = Annotated[float, Meta(gt=0, le=1)]
+type Momentum = Annotated[float, Meta(ge=0, lt=1)]
 
 
 class AdamWSpec(Section, frozen=True, kw_only=True, tag_field="kind", tag="adamw"):
@@ -222,7 +220,7 @@ class WhitenedSpec(Section, frozen=True, kw_only=True, tag_field="kind", tag="wh
     """Adapt the learning rates to the base model, the batch size and the length of the run, and log the result."""
 
 
-OptimizerSpec: TypeAlias = AdamWSpec | SgdSpec | MuonSpec | WhitenedSpec
+type OptimizerSpec = AdamWSpec | SgdSpec | MuonSpec | WhitenedSpec
 
 
 def decay_share_of(optimizer: OptimizerSpec) -> float | None:
@@ -446,7 +444,7 @@ class PairsSpec(Section, frozen=True, kw_only=True, tag_field="kind", tag="pairs
             )
 
 
-OuterSpec: TypeAlias = PlainOuterSpec | NesterovSpec | PairsSpec
+type OuterSpec = PlainOuterSpec | NesterovSpec | PairsSpec
 
 
 class OneByteSpec(Section, frozen=True):

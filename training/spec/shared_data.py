@@ -1,7 +1,5 @@
 """The ``[data.shared]`` section of a run spec. Docstrings here are user documentation."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable, Sequence
 from typing import Annotated, Literal

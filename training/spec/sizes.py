@@ -1,7 +1,5 @@
 """Numbers of parameters as users write them, such as 360M."""
 
-from __future__ import annotations
-
 import re
 
 _UNITS = {"B": 10**9, "M": 10**6, "K": 10**3}

@@ -1,7 +1,5 @@
 """The size of a member's steps. No other module derives it from ``train.batch`` and ``train.accumulate``."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from gossamer.training.spec.sections import TrainSpec

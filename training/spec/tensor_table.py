@@ -1,7 +1,5 @@
 """The names and shapes of a user's model, packed to fit into a run spec."""
 
-from __future__ import annotations
-
 import base64
 import math
 import zlib

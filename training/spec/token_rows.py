@@ -1,7 +1,5 @@
 """A set of token ids, packed to fit into a run spec: a compressed bitmap in base64."""
 
-from __future__ import annotations
-
 import base64
 import functools
 import zlib

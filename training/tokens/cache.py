@@ -5,8 +5,6 @@ when complete. Corrupt and stale directories are removed. Processes are serializ
 releases however a process dies.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import shutil
@@ -249,7 +247,7 @@ def _try_open(entry: Path) -> TokenFiles | None:
         if _digest(entry) == metadata.digest:
             return TokenFiles(entry, metadata.about)
         log.warning("the token cache is damaged and will be rebuilt", folder=str(entry))
-    except (OSError, ValueError, msgspec.DecodeError):
+    except OSError, ValueError, msgspec.DecodeError:
         pass
     return None
 

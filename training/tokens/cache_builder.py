@@ -1,7 +1,5 @@
 """Tokenizes documents in batches into the token cache, skipping held-out ones beyond the evaluation budget."""
 
-from __future__ import annotations
-
 from array import array
 from collections import deque
 from collections.abc import Iterable, Iterator

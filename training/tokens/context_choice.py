@@ -1,7 +1,5 @@
 """Chooses the context of a fine-tune from the lengths of its records. No I/O."""
 
-from __future__ import annotations
-
 import numpy as np
 
 from gossamer.training.tokens.packing import Integers, pack

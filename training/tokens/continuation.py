@@ -1,7 +1,5 @@
 """Lets a model continue a text, one symbol at a time, without a chat template or stop tokens."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any, NamedTuple
 

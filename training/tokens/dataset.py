@@ -4,8 +4,6 @@ The held-out split is made on the text before tokenization, so models with diffe
 on the same text.
 """
 
-from __future__ import annotations
-
 import os
 from collections import Counter
 from collections.abc import Iterator, Sequence

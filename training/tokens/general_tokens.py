@@ -4,8 +4,6 @@ A passage begins with the tokenizer's start tokens, as any text does. It has no 
 token would only show how long the model expects a document to be.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 
 import numpy as np

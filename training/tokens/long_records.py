@@ -5,8 +5,6 @@ with a question, keeps the tools and the system messages before it, and ends wit
 fit together with those is left out. Plain text can be cut anywhere, and only needs its start tokens again.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left, bisect_right
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace

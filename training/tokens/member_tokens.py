@@ -1,7 +1,5 @@
 """Opens a member's data for training. Small data is tokenized at once, and large data as it is needed."""
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass
 from functools import lru_cache, partial

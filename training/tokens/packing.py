@@ -1,7 +1,5 @@
 """Packs documents into fixed-length sequences by best-fit decreasing. Works on spans and never reads tokens."""
 
-from __future__ import annotations
-
 from bisect import bisect_left, insort
 from dataclasses import dataclass
 from itertools import pairwise

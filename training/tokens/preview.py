@@ -1,7 +1,5 @@
 """Shows a run's data as its model sees it, using the same code that prepares it for training."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Iterator
 from dataclasses import replace

@@ -4,8 +4,6 @@ The usual reader would void the guarantee: it packs records together, splits lon
 thresholds that depend on all others. Here a record's fate depends only on itself and on the rounded number of records.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from functools import partial

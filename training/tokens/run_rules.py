@@ -1,7 +1,5 @@
 """Translates a run spec into the rules by which its members read their data."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from msgspec import UNSET

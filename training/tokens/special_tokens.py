@@ -1,7 +1,5 @@
 """Finds the special tokens that a run uses although its base model has not learned them."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from contextlib import closing
 from pathlib import Path

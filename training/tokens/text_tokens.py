@@ -1,7 +1,5 @@
 """Finds the tokens that surrounded texts in a model's pretraining, if its tokenizer would use others."""
 
-from __future__ import annotations
-
 import json
 from contextlib import closing, suppress
 

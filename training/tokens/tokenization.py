@@ -5,8 +5,6 @@ It includes the end token, which is omitted if the text was cut. Tokens match wh
 inference: a text starts with the tokenizer's prefix tokens, and a conversation uses the chat template.
 """
 
-from __future__ import annotations
-
 import functools
 import json
 from bisect import bisect_left, bisect_right
@@ -170,6 +168,8 @@ class ModelEncoder:
 
     def end_of_turn(self) -> tuple[int, ...]:
         """Return the tokens to stop generating at: the ends of a trained answer and tool call, then end-of-text."""
+        answer: list[int]
+        call: list[int]
         answer, call = (
             [] if isinstance(result, RefusedDocument) else result.tokens[result.loss_mask].tolist()
             for result in self.try_encode([Conversation((QUESTION, last)) for last in (ANSWER, CALL)])

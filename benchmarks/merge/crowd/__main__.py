@@ -44,8 +44,6 @@ figures:
       All bytes beyond the balanced all-reduce, per member and merge.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 

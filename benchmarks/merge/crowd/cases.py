@@ -1,7 +1,5 @@
 """The conditions of a measurement, and the names that select them."""
 
-from __future__ import annotations
-
 import re
 from dataclasses import dataclass
 

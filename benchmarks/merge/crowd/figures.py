@@ -1,7 +1,5 @@
 """The figures of a finished case. The command's ``--help`` defines them."""
 
-from __future__ import annotations
-
 import itertools
 import math
 import statistics

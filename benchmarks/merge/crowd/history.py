@@ -1,7 +1,5 @@
 """Records what happens in a simulated swarm, and traces it if asked to."""
 
-from __future__ import annotations
-
 import contextlib
 import logging
 import re

@@ -1,7 +1,5 @@
 """Runs one case and returns its figures."""
 
-from __future__ import annotations
-
 import dataclasses
 import math
 import random

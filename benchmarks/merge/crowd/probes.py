@@ -1,7 +1,5 @@
 """Patches on the product's modules: probes, and computations that all members share."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Callable, Hashable, Iterator
 from contextlib import AbstractContextManager

@@ -1,7 +1,5 @@
 """Runs the swarm of one case: its machines and routes, its start, arrivals and crashes."""
 
-from __future__ import annotations
-
 import itertools
 import random
 import time

@@ -5,8 +5,6 @@
 It prints the figures of each case, and exits with 1 if one misses a limit or a checker fails.
 """
 
-from __future__ import annotations
-
 import argparse
 import sys
 import time

@@ -1,7 +1,5 @@
 """The conditions of a case, the names that select them, and the times that its links allow."""
 
-from __future__ import annotations
-
 import re
 from dataclasses import dataclass
 from functools import cache, cached_property

@@ -1,7 +1,5 @@
 """Counts the bytes that one member writes, copies and hashes for its merges."""
 
-from __future__ import annotations
-
 from collections import Counter
 
 from torch import Tensor

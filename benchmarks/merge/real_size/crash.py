@@ -1,7 +1,5 @@
 """A member crashes in a merge that includes it, and the ``conservation`` checker counts its steps."""
 
-from __future__ import annotations
-
 import contextlib
 
 import trio

@@ -1,7 +1,5 @@
 """The launch of a public run: a crowd of volunteers arrives within minutes of its announcement."""
 
-from __future__ import annotations
-
 import math
 import statistics
 from dataclasses import dataclass, field

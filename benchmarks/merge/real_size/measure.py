@@ -1,7 +1,5 @@
 """Runs one case and returns its figures and faults."""
 
-from __future__ import annotations
-
 import logging
 import random
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """What a case observes of its swarm from a chosen moment on."""
 
-from __future__ import annotations
-
 import re
 import statistics
 from collections import Counter

@@ -1,7 +1,5 @@
 """A public run that loses its founder, and whose volunteers are all off at times. No user intervenes."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Sequence
 

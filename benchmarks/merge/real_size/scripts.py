@@ -1,7 +1,5 @@
 """What happens in each kind of case, and what must hold."""
 
-from __future__ import annotations
-
 import itertools
 import math
 import statistics

@@ -1,7 +1,5 @@
 """The case of a run that diverges, and repairs that by itself."""
 
-from __future__ import annotations
-
 from benchmarks.merge.real_size.swarm import Swarm, node_of, until
 from gossamer.gossip.merge.rules.record import REPAIR_RATE_FACTOR
 from gossamer.netsim.learners.unstable import UnstableQuadratic

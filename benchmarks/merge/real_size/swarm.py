@@ -1,7 +1,5 @@
 """The swarm of one case, with the simulator's checkers, and the steps that scripts are made of."""
 
-from __future__ import annotations
-
 import contextlib
 import random
 import sys

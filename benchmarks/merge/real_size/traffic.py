@@ -1,7 +1,5 @@
 """The scripts about a member's own traffic limit, and about the run's traffic budget."""
 
-from __future__ import annotations
-
 import math
 import statistics
 import sys

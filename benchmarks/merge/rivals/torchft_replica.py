@@ -3,8 +3,6 @@
 python torchft_replica.py LIGHTHOUSE NUMBER VALUES ROUNDS
 """
 
-from __future__ import annotations
-
 import json
 import os
 import sys

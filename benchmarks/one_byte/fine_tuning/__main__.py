@@ -5,8 +5,6 @@
 Stored results apply until the spec changes. After changing the code, pass a new file to ``--kept``.
 """
 
-from __future__ import annotations
-
 import argparse
 import logging
 import statistics

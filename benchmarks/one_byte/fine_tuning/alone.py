@@ -1,7 +1,5 @@
 """Trains one member without a network. Each function returns the trained weights and what they cost."""
 
-from __future__ import annotations
-
 import itertools
 import time
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """Four kinds of data, one for each member. They come from Python and torch, so nothing is downloaded."""
 
-from __future__ import annotations
-
 import json
 import sysconfig
 import tempfile

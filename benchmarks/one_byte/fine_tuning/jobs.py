@@ -1,7 +1,5 @@
 """The specs that ``train new`` writes for a model on a CPU, and production learners for them."""
 
-from __future__ import annotations
-
 import tempfile
 import time
 from collections.abc import Mapping

@@ -1,7 +1,5 @@
 """Trains production nodes in the simulator, on slow links that are split for a third of the steps."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Sequence
 from dataclasses import dataclass

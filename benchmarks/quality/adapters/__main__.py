@@ -3,8 +3,6 @@
 python -m benchmarks.quality.adapters [--models smollm2 distilgpt2] [--seed 1]
 """
 
-from __future__ import annotations
-
 import argparse
 
 import torch

@@ -3,8 +3,6 @@
 python -m benchmarks.quality.adapters.rates [FACTOR ...]
 """
 
-from __future__ import annotations
-
 import argparse
 
 from benchmarks.quality.adapters.workloads import SMOLLM2_360M, final_loss, spec_of

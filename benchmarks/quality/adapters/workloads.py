@@ -1,7 +1,5 @@
 """The models to compare, and how one machine trains them."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import msgspec

@@ -5,8 +5,6 @@
 Install ``lm_eval[hf]`` in an environment of its own. Both programs compute in fp32, and get the model's own context.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

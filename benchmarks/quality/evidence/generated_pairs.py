@@ -4,8 +4,6 @@ Each word is changed as often in one direction as in the other, so knowing how f
 right. A few of the changed sentences may still be grammatical.
 """
 
-from __future__ import annotations
-
 import re
 from collections import defaultdict
 from collections.abc import Iterable

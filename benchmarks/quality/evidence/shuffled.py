@@ -5,8 +5,6 @@
 Each run is a testnet of one node with the default plan. The pairs and the prose come from text that is not trained.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import random

@@ -1,7 +1,5 @@
 """The swarms of the table. Each is compared with a reference swarm that has the same honest members."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection
 from dataclasses import dataclass, replace
 from typing import Literal

@@ -1,7 +1,5 @@
 """The models of the table, and the trainer of each member."""
 
-from __future__ import annotations
-
 import random
 import tempfile
 from dataclasses import replace

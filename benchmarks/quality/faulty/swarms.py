@@ -1,7 +1,5 @@
 """Runs one case: production nodes in the simulator, on home links."""
 
-from __future__ import annotations
-
 import msgspec
 import trio
 

@@ -11,8 +11,6 @@ merge.robust. By default, it runs the published cases. Results are stored in ben
 With --blocking, short honest runs with unequal data and speeds count how often an honest member is banned or blocked.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import statistics

@@ -1,7 +1,5 @@
 """Different kinds of text, for members whose data differs."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from functools import cache
 from importlib import import_module

@@ -6,8 +6,6 @@ Ranks are scaled by the model's width, to the shares that ranks 16 and 128 have 
 Debian's fortune packages. Results are stored by their specs. After changing the code, pass a new file to --kept.
 """
 
-from __future__ import annotations
-
 import argparse
 import sys
 from collections.abc import Callable, Sequence

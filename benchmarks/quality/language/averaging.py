@@ -6,8 +6,6 @@ One machine trains pythia-70m to the end of its warm-up, where the rate is highe
 member then takes the steps of one rotation from there.
 """
 
-from __future__ import annotations
-
 import argparse
 import math
 from collections.abc import Sequence

@@ -4,8 +4,6 @@ In a small model, the whole output head would be most of a step. The copy is an 
 production planner and trainer run on it unchanged. Its tokenizer splits the removed tokens into smaller ones.
 """
 
-from __future__ import annotations
-
 import json
 from collections import Counter
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """A model and a language, the specs that each plan gives them, and the production trainer for those."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass

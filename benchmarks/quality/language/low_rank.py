@@ -1,7 +1,5 @@
 """The alternative to trained rows: low-rank adapters on the whole embeddings and output head."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import torch

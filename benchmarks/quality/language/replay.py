@@ -6,8 +6,6 @@ The run with the replay has the spec that the planner writes. The other gets as 
 that the replay took, including its writing. Times are those of the CPU.
 """
 
-from __future__ import annotations
-
 import argparse
 import itertools
 import math

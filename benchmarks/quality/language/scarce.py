@@ -6,8 +6,6 @@ Both runs have the spec that the planner writes, and end with the weights that a
 on other text than that which the runs hold out.
 """
 
-from __future__ import annotations
-
 import argparse
 import math
 from collections.abc import Sequence

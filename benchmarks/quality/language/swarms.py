@@ -7,8 +7,6 @@ the measured times, with as many steps and rotations as the real job, and about 
 Results are stored by their specs, so an interrupted run resumes. After changing the code, pass a new file to --kept.
 """
 
-from __future__ import annotations
-
 import argparse
 import math
 import re

@@ -1,7 +1,5 @@
 """Text in several languages, from Debian's fortune packages."""
 
-from __future__ import annotations
-
 import json
 import random
 import sys

@@ -6,8 +6,6 @@ TEXTS is a folder with one text or HTML file for each language, such as declarat
 A script gets the figure of its lower quartile of languages, because a tokenizer suits some far better than others.
 """
 
-from __future__ import annotations
-
 import argparse
 import re
 from collections import defaultdict

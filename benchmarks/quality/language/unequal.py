@@ -7,8 +7,6 @@ single machine and of each swarm, on another seed.
 A merge waits for a slow card's step, so larger steps delay the merges in proportion.
 """
 
-from __future__ import annotations
-
 import argparse
 from collections.abc import Sequence
 from dataclasses import replace

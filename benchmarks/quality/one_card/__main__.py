@@ -8,8 +8,6 @@ an 8B model a billion tokens. The single machine's rate and batch are tuned on t
 for one night on a card with 24 GB. Repeat the command to resume after an interruption.
 """
 
-from __future__ import annotations
-
 import argparse
 import logging
 import sys

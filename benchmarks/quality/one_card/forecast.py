@@ -1,7 +1,5 @@
 """Times a few steps and merges, to say how long the whole benchmark takes."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """A real model and real text, with the number of steps of the job whose merges are replayed."""
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass, field
 from functools import cached_property

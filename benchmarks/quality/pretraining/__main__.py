@@ -7,8 +7,6 @@ with the real model's number of steps. Results are stored by their specs, so an 
 After changing the code, pass a new file to --kept.
 """
 
-from __future__ import annotations
-
 import argparse
 from collections.abc import Sequence
 from dataclasses import replace

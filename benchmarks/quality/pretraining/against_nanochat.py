@@ -7,8 +7,6 @@ Both models have the depth and width of ``--size 1M``, and read the same batches
 tuned together, by factors of two. The arithmetic is that of the matrix products in the forward and backward passes.
 """
 
-from __future__ import annotations
-
 import argparse
 import importlib
 import math

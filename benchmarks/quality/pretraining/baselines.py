@@ -4,8 +4,6 @@ Both have a member's spec, with a multiple of its rates and of its batch. A sear
 these until that no longer helps.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 from dataclasses import dataclass, replace

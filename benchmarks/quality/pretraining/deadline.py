@@ -7,8 +7,6 @@ At 30% of the planned time, one of two members runs ``gossamer finish --in``, fo
 that was planned for that length.
 """
 
-from __future__ import annotations
-
 import random
 
 import trio

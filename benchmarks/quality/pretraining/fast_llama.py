@@ -5,8 +5,6 @@ In a tiny model, the overhead of each operation is most of a step.
 Shape suffixes: B sequences, T tokens, N = B x T, D width, H heads, E head size.
 """
 
-from __future__ import annotations
-
 from functools import partial
 from typing import Any
 

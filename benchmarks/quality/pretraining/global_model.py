@@ -1,7 +1,5 @@
 """The global weights of a replay, which the production outer rule advances as a merge's owners would."""
 
-from __future__ import annotations
-
 import statistics
 from collections.abc import Mapping, Sequence
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """What the members of a replay and the single machine learn."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from functools import cache
 from typing import Protocol

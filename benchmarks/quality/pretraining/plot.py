@@ -1,7 +1,5 @@
 """Draws the held-out loss against the hours, for one machine and for swarms."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Reports how far a long trial has come."""
 
-from __future__ import annotations
-
 import sys
 import time
 

@@ -1,7 +1,5 @@
 """Train a swarm of smaller models at the times of a measured cycle, with the production codec and outer rule."""
 
-from __future__ import annotations
-
 import heapq
 import itertools
 import math

@@ -1,7 +1,5 @@
 """Turns the outcomes of swarms into worths, and trains one machine for as many lengths as that takes."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path

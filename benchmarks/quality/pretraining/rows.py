@@ -1,7 +1,5 @@
 """The rows of the benchmark, and how each is measured and stored."""
 
-from __future__ import annotations
-
 import sys
 from dataclasses import dataclass, field, replace
 from pathlib import Path

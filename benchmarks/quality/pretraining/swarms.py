@@ -1,7 +1,5 @@
 """The swarms of the benchmark, and their specs for the real model."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 
 from msgspec.structs import replace

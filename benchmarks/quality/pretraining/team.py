@@ -1,7 +1,5 @@
 """The members of a replay, and a way to train any number of them with one production trainer."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Protocol
 

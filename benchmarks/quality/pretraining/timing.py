@@ -4,8 +4,6 @@ The result is one *cycle* that a replay can repeat: a few rotations, or the time
 next one's.
 """
 
-from __future__ import annotations
-
 import random
 import statistics
 from collections.abc import Sequence

@@ -3,8 +3,6 @@
 The data, the schedule and the evaluation are those of a production trainer, and a test compares the steps with its own.
 """
 
-from __future__ import annotations
-
 import ctypes
 import os
 import subprocess

@@ -1,7 +1,5 @@
 """A tiny Llama and the code that it reads. Nothing here depends on Gossamer's defaults."""
 
-from __future__ import annotations
-
 import importlib.metadata
 import json
 import sys

@@ -7,8 +7,6 @@ With different topics, the records are sorted by their Debian section before the
 with seed 1. Results are stored, so an interrupted run resumes.
 """
 
-from __future__ import annotations
-
 import argparse
 import statistics
 from collections.abc import Sequence

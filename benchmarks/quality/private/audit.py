@@ -7,8 +7,6 @@ each by its loss. The calibrated attack subtracts its loss under adapters that w
 An AUC of 0.5 is guessing. A failed attack does not prove the guarantee.
 """
 
-from __future__ import annotations
-
 import argparse
 import math
 import random

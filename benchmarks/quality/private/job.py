@@ -1,7 +1,5 @@
 """The records, the model and the production trainers of the benchmarks of private training."""
 
-from __future__ import annotations
-
 import json
 import random
 import re
@@ -50,7 +48,7 @@ def debian_records() -> list[Record]:
         listing = subprocess.run(
             ["apt-cache", "dumpavail"], capture_output=True, text=True, check=True
         ).stdout
-    except (OSError, subprocess.CalledProcessError):
+    except OSError, subprocess.CalledProcessError:
         listing = ""
     topics: dict[str, str] = {}
     for entry in listing.split("\n\n"):

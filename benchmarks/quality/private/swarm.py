@@ -1,7 +1,5 @@
 """Trains members in lockstep, and merges them with the production codec and outer rule."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Sequence
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """One training run of the benchmark, stored by its spec. After changing the code, pass a new file to --kept."""
 
-from __future__ import annotations
-
 import sys
 from dataclasses import dataclass
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The rival: Opacus on one machine that holds all records, with the same model, optimizer and schedule."""
 
-from __future__ import annotations
-
 import time
 import warnings
 from collections.abc import Sequence

@@ -9,8 +9,6 @@ run resumes, and several processes can work on different rows. The page is writt
 default rows.
 """
 
-from __future__ import annotations
-
 import argparse
 from collections.abc import Sequence
 from fnmatch import fnmatchcase

@@ -3,8 +3,6 @@
 The search runs on the first seed at the spec's length, and ends at a rate whose neighbors are both no better.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass, replace
 from functools import partial

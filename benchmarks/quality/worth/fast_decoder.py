@@ -10,8 +10,6 @@ probability and avoids that.
 Shape suffixes: N tokens, D width, H heads, E head size.
 """
 
-from __future__ import annotations
-
 from functools import partial
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The run spec that ``gossamer run --model --share-data`` writes for members whose GPUs train a large model."""
 
-from __future__ import annotations
-
 import contextlib
 import io
 import tempfile

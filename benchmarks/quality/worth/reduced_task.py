@@ -4,8 +4,6 @@ The output layer covers only the most frequent tokens, and other targets are not
 layer would be most of a step. In full fine-tuning, only these tokens' embeddings are trained. All methods share this.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 import numpy as np

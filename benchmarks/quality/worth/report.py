@@ -1,7 +1,5 @@
 """Computes the worth of each row, and formats the tables."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from statistics import fmean

@@ -1,7 +1,5 @@
 """The swarms of the table and their specs."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from benchmarks.quality.worth.gpu_spec import gpu_spec

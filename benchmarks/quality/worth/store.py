@@ -1,7 +1,5 @@
 """The stored trials of the table. Several processes can share one file."""
 
-from __future__ import annotations
-
 import sys
 import tempfile
 import time

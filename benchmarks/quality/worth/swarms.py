@@ -1,7 +1,5 @@
 """Runs a row of the table: production nodes in the simulator, each with the whole data set."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from functools import partial
 

@@ -1,7 +1,5 @@
 """The models and data sets of the table, and the tasks that train on them."""
 
-from __future__ import annotations
-
 import tempfile
 from collections.abc import Callable
 from dataclasses import dataclass, replace

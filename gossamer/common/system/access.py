@@ -3,8 +3,6 @@
 Like root elsewhere, the system and the administrators keep their access on Windows. Functions raise OSError.
 """
 
-from __future__ import annotations
-
 import os
 import stat
 import sys

@@ -1,7 +1,5 @@
 """Distinguishes a desktop from a server, and the user's programs from Gossamer's and the system's processes."""
 
-from __future__ import annotations
-
 import os
 import sys
 from collections.abc import Sequence
@@ -45,7 +43,7 @@ def other_program(pid: int) -> str | None:
             may_be_ours = not command or runs_gossamer(command)  # An exiting process has no command line.
         except psutil.AccessDenied:  # Windows protects other users' processes, and many games.
             may_be_ours = name.lower().startswith(("python", "gossamer"))
-    except (psutil.Error, OSError):
+    except psutil.Error, OSError:
         return None
     return None if may_be_ours or name.lower() in SYSTEM_PROCESSES else name
 

@@ -4,8 +4,6 @@ Windows refuses to rename, replace or delete a file that any process has open or
 line ends unless they are told not to.
 """
 
-from __future__ import annotations
-
 import contextlib
 import ctypes
 import errno
@@ -47,6 +45,15 @@ class FileInUse(PermissionError):
 def open_descriptor(path: str | Path, flags: int, mode: int = 0o666) -> int:
     """Like ``os.open``, but always in binary mode."""
     return os.open(path, flags | getattr(os, "O_BINARY", 0), mode)
+
+
+def exists(path: Path) -> bool:
+    """Unlike ``Path.exists``, raise OSError if the answer is unknown, as in a folder that may not be entered."""
+    try:
+        path.stat()
+    except FileNotFoundError, NotADirectoryError:
+        return False
+    return True
 
 
 def write_text(path: Path, text: str) -> None:

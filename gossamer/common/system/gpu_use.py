@@ -3,8 +3,6 @@
 Video decoding is not included. Memory is not used as a sign, because Windows does not report it for a process.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import re

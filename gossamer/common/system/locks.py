@@ -4,8 +4,6 @@ On Linux and macOS they are flocks. Windows' locks also block reads and writes, 
 cover one byte far beyond the end of the file.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import sys

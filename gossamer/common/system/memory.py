@@ -1,7 +1,5 @@
 """Available, anonymous and shared memory."""
 
-from __future__ import annotations
-
 import ctypes
 import mmap
 import sys

@@ -1,7 +1,5 @@
 """File names that mean the same on every system. Members apply these rules everywhere, so that all can join a run."""
 
-from __future__ import annotations
-
 import re
 import sys
 from collections.abc import Iterable

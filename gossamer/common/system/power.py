@@ -1,7 +1,5 @@
 """Reports whether the machine runs on battery power."""
 
-from __future__ import annotations
-
 import sys
 from pathlib import Path
 
@@ -17,7 +15,7 @@ def is_on_battery() -> bool:
         if battery is None or battery.power_plugged is not False:
             return False
         return sys.platform != "linux" or _has_only_batteries()
-    except (OSError, ValueError, psutil.Error):
+    except OSError, ValueError, psutil.Error:
         return False
 
 

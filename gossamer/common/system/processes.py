@@ -4,8 +4,6 @@ In a virtual environment on Windows, ``python.exe`` is a launcher. The interpret
 ``Popen`` can be waited for and killed as usual, but its ``pid`` is not the interpreter's.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import signal

@@ -1,7 +1,5 @@
 """Commands for messages, in the language of the user's shell: a POSIX shell, PowerShell or cmd."""
 
-from __future__ import annotations
-
 import functools
 import re
 import shlex
@@ -27,7 +25,7 @@ def current() -> Shell:
 
     try:
         names = [parent.name().lower() for parent in psutil.Process().parents()]
-    except (psutil.Error, OSError):
+    except psutil.Error, OSError:
         names = []
     return next((_PROGRAMS[name] for name in names if name in _PROGRAMS), "powershell")
 

@@ -1,7 +1,5 @@
 """Windows' shortcut files, and the folder whose shortcuts start at sign-in. Only Windows can import this module."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any, NamedTuple
 

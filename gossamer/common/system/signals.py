@@ -4,8 +4,6 @@ Windows has no SIGHUP, and no other process can send SIGTERM. It has Ctrl-Break,
 seconds to exit when its window is closed or the user signs out.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import signal

@@ -1,7 +1,5 @@
 """Socket options and routes."""
 
-from __future__ import annotations
-
 import ctypes
 import socket
 import sys
@@ -38,5 +36,5 @@ else:
         """Return the number of bytes in a socket's receive buffer, or 0 if it is closed."""
         try:
             return int.from_bytes(fcntl.ioctl(descriptor, termios.FIONREAD, bytes(4)), sys.byteorder)
-        except (OSError, ValueError):
+        except OSError, ValueError:
             return 0

@@ -1,7 +1,5 @@
 """The standard streams and the keyboard."""
 
-from __future__ import annotations
-
 import contextlib
 import io
 import os
@@ -97,7 +95,7 @@ else:
         """Return False in a shell's background job."""
         try:
             return os.tcgetpgrp(stream.fileno()) == os.getpgrp()
-        except (OSError, ValueError):  # It is not the controlling terminal.
+        except OSError, ValueError:  # It is not the controlling terminal.
             return True
 
     @contextlib.contextmanager

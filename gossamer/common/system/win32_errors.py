@@ -1,7 +1,5 @@
 """Converts the errors of pywin32, which are not OSErrors. Only Windows can import this module."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Iterator
 from pathlib import Path

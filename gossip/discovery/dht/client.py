@@ -4,10 +4,7 @@ A provider record is accepted only with a valid signature from its provider, and
 to query. Providers are reported as they are found, so callers need not wait for the lookup to finish.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Sequence
-from typing import TypeVar
 
 import structlog
 import trio
@@ -40,7 +37,6 @@ LOOKUP_TIMEOUT_S = 30.0
 ANSWER_BYTES_MAX = 64 << 10
 SEEDS_MAX = 8
 
-T = TypeVar("T", bound=GossipMessage)
 
 log = structlog.get_logger()
 
@@ -125,7 +121,9 @@ class DhtClient:
             known += self.known.best(SEEDS_MAX)
         return known
 
-    async def _call(self, info: PeerInfo, request: GossipMessage, reply_type: type[T]) -> T | None:
+    async def _call[T: GossipMessage](
+        self, info: PeerInfo, request: GossipMessage, reply_type: type[T]
+    ) -> T | None:
         if self._reputation.is_blocked(info.peer):
             return None
         async with self._calls:

@@ -3,8 +3,6 @@
 A silent node is only moved to the end of the list. Dropping it would empty the list whenever this machine is offline.
 """
 
-from __future__ import annotations
-
 import logging
 from collections import OrderedDict
 

@@ -6,8 +6,6 @@ with a single seed, each contact that the seed returns starts a branch. A branch
 failure and after every BRANCH_QUERIES queries, so a liar gets only a share of the queries.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from dataclasses import dataclass

@@ -4,8 +4,6 @@ Records expire by the wall clock. A node whose clock is off by more than CLOCK_S
 the DHT, but is otherwise unaffected.
 """
 
-from __future__ import annotations
-
 import random
 from collections import Counter
 from collections.abc import Sequence

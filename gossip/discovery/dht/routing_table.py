@@ -5,8 +5,6 @@ tend to stay, with one exception: a contact of the most crowded address range is
 crowded range. An attacker with many addresses in one range therefore cannot hold a bucket.
 """
 
-from __future__ import annotations
-
 import functools
 import random
 from collections import Counter

@@ -7,8 +7,6 @@ Each query needs a short connection, which costs both sides together 10 to 20 ms
 repeats its self-lookup and its announcement at growing intervals.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 
 import trio

@@ -4,8 +4,6 @@ The default list holds the only external addresses built into Gossamer. It is us
 the public network and names no other bootstrap peers.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections import defaultdict
 from collections.abc import Iterable, Sequence

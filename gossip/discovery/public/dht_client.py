@@ -4,8 +4,6 @@ All results are hints. Addresses returned by a node on the internet must be publ
 cannot make us dial into our local network.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable, Iterable, Sequence
 

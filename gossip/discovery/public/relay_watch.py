@@ -1,7 +1,5 @@
 """Reports peers that stay behind a limited relay because hole punching failed."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 
 import structlog

@@ -8,8 +8,6 @@ invite uses the relays that members name, and reserves slots there: two friends 
 each other otherwise. Any other node contacts no public relay, even if a member announces one.
 """
 
-from __future__ import annotations
-
 import contextlib
 import random
 from collections.abc import Callable, Iterable, Sequence

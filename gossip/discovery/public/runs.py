@@ -5,8 +5,6 @@ counts as live only if a member serves its own advert, or a member named in a fo
 connection. The DHT nodes that answer are remembered on ``disk``.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import trio
@@ -109,7 +107,7 @@ class _AdvertSearch:
                     lines = await fetch_adverts(self._transport, provider.peer, ADVERTS_PER_SOURCE_MAX)
                     for line in lines:
                         self._add(read_advert(line, self._now_unix_s), provider)
-                except (GossamerError, AdvertRefused):
+                except GossamerError, AdvertRefused:
                     pass  # After an invalid or expired advert, the provider's remaining ones are ignored.
             await self._transport.disconnect(provider.peer, "asked")
 

@@ -8,8 +8,6 @@ recomputes a sum that does not resemble its own input, and members recompute ran
 Before a voter accepts sums that only assistants have computed, it recomputes a random sample of them.
 """
 
-from __future__ import annotations
-
 import contextlib
 import math
 import statistics

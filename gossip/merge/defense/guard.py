@@ -6,8 +6,6 @@ An objection is therefore dropped once a majority of the live voters have each p
 ends the proposer's turn, so that the next member gets to try.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections import defaultdict
 from collections.abc import AsyncIterator, Callable, Collection, Iterable, Sequence

@@ -4,8 +4,6 @@ Only members on the roster count, so new identities cannot outvote them. Before 
 In a run with stewards, they alone decide by choice, and votes count only for blocks that rest on evidence.
 """
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from collections.abc import Callable, Collection, Sequence
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """Fetches the records of another member's branch, backwards from its head."""
 
-from __future__ import annotations
-
 from collections import ChainMap
 from collections.abc import Awaitable, Callable
 

@@ -8,8 +8,6 @@ such a branch only if most other members follow it, or if its side is the one to
 Any other branch becomes a rival (``rounds.combiner``).
 """
 
-from __future__ import annotations
-
 import math
 from collections import deque
 from collections.abc import Awaitable, Callable, Collection
@@ -119,7 +117,7 @@ class MergeCatchUp:
                 self._refused.append((peer, head))
                 self._swarm.report(peer, refused.code, refused.what)
             self._fetcher.clear()
-        except (GossamerError, OSError):
+        except GossamerError, OSError:
             pass  # The peer's next heartbeat repeats the hint.
         finally:
             self._rivals.is_fetching = False

@@ -6,8 +6,6 @@ records before adding them, and loading checks their hashes again. Only the head
 the limits.
 """
 
-from __future__ import annotations
-
 import contextlib
 import math
 
@@ -89,7 +87,7 @@ class MergeChain:
             try:
                 data = await self._disk.read(path)
                 committed = SEALED_CBOR.decode(data, CommittedRecord)
-            except (MalformedMessage, OSError):
+            except MalformedMessage, OSError:
                 self.lost.add(digest)
                 continue
             if record_hash(committed.record) == digest and committed.record.run == self.current_round.run:

@@ -5,8 +5,6 @@ this check never gives way to a majority: its members become rivals, and the oth
 only cut off, or a clock is wrong, that is a fork which heals like any other.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import trio

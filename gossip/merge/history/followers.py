@@ -3,8 +3,6 @@
 The counts decide whether to trust records that cannot be proven.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Mapping
 
 from gossamer.gossip.merge.history.chain import MergeChain

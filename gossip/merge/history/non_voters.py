@@ -4,8 +4,6 @@ A full disk or a hung device blocks a round as a crash does, so it counts toward
 A node goes only by what it has seen itself. If it errs, the chain forks.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from dataclasses import dataclass, replace
 

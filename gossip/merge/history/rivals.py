@@ -1,7 +1,5 @@
 """Tracks the members that are on other branches, and whether this node should hold back its merges for them."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from dataclasses import dataclass
 

@@ -1,7 +1,5 @@
 """What the merge protocol asks a node about members that do not train, or that were away."""
 
-from __future__ import annotations
-
 from typing import Protocol
 
 from gossamer.p2p.transport import PeerId

@@ -7,8 +7,6 @@ Each function returns a new state and a reply. The state must be on disk *before
 ``accept``, ``gossip.merge.rounds.member`` checks that the record is valid and may replace a previously accepted one.
 """
 
-from __future__ import annotations
-
 from msgspec import UNSET, UnsetType
 from msgspec.structs import replace
 

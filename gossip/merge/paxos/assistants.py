@@ -4,8 +4,6 @@ Such an *assistant* has no vote, and the voters check its sums (``gossip.merge.d
 plan is repeated without any, and the proposer does without them for a multiple of the time that this has cost.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Collection, Sequence
 

@@ -8,8 +8,6 @@ The state is kept in ``merges/departures``. A node's own departure is on disk be
 survives a restart. ``gossip.merge.rounds.rejoin`` ends a departure.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 
 import msgspec

@@ -1,7 +1,5 @@
 """The effects that the I/O-free ``proposer`` returns and ``gossip.merge.rounds.attempt`` executes."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from gossamer.gossip.merge.messages import (

@@ -7,8 +7,6 @@ The phases are *calling* (Paxos phase 1), *planning* (the all-reduce) and *accep
 that fails is repeated without the contributors at fault, so the list shrinks until every partition has a sum.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass

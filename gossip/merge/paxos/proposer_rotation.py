@@ -9,8 +9,6 @@ members that have let turns expire rank behind those that have not. On slow link
 next proposer then gets more time, and its plan reuses what has been transferred.
 """
 
-from __future__ import annotations
-
 import math
 import random
 from collections import Counter

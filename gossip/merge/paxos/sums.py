@@ -4,8 +4,6 @@ It also chooses which contributors to drop if the plan fails. Each plan starts f
 one list of contributors are useless for another.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Collection, Iterable, Sequence
 

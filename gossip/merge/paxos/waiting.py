@@ -1,7 +1,5 @@
 """Texts for the status, log and dashboard that explain why a merge is waiting and for how long."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Collection, Mapping
 

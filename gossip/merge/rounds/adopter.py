@@ -1,7 +1,5 @@
 """Chooses which committed merge to adopt next, and retries until the head of the chain is adopted."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 
 import trio

@@ -1,7 +1,5 @@
 """Runs a proposer's attempt at a round: the requests, timers and checks that its ``Proposal`` asks for."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 

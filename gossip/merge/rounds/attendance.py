@@ -1,7 +1,5 @@
 """Who takes part in the current round, and who may be left out of its electorate, as this node sees it."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Collection
 

@@ -4,8 +4,6 @@ Downloading and evaluating the rival's weights may take minutes, so every member
 background, while merges go on. The round itself then only needs the average.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Sequence
 from functools import partial

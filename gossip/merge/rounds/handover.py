@@ -4,8 +4,6 @@ It sets a contribution aside, and uploads it once to a *holder* with a fast upli
 then offers that contribution to the next merge of each shard, whose owners fetch the inputs from the holder.
 """
 
-from __future__ import annotations
-
 import contextlib
 import math
 from collections import deque

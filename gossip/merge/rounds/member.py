@@ -9,8 +9,6 @@ Every request is validated before it has any effect. The invariants are:
   whether an accepted record may be abandoned. It does not trust the proposer on this.
 """
 
-from __future__ import annotations
-
 import math
 from contextlib import AbstractAsyncContextManager, nullcontext
 

@@ -1,7 +1,5 @@
 """Decides what this member offers to a merge: a new contribution, one that it has handed over, or none yet."""
 
-from __future__ import annotations
-
 import contextlib
 import math
 from collections.abc import Sequence

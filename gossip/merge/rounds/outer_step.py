@@ -12,8 +12,6 @@ One member (``proposer``) sends the requests, and ``member`` validates each befo
 a member with a slow uplink send its delta over several merges.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import AbstractAsyncContextManager
 

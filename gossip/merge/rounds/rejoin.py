@@ -8,8 +8,6 @@ A failed attempt is undone by announcing the departure again, so the others neve
 come. After a timeout, members that stay unreachable are treated as crashed.
 """
 
-from __future__ import annotations
-
 import contextlib
 import math
 from collections.abc import Callable

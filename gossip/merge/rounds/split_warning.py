@@ -1,7 +1,5 @@
 """Notices connected members that stay on another branch, whatever keeps them there."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 import trio

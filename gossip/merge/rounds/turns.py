@@ -1,7 +1,5 @@
 """Takes this node's turns as the proposer: waits for one, runs an attempt, and announces the record that it decides."""
 
-from __future__ import annotations
-
 import contextlib
 import math
 

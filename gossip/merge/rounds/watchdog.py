@@ -1,7 +1,5 @@
 """Notices a merge that is overdue, whatever the cause, and names the members that hold it up."""
 
-from __future__ import annotations
-
 import math
 
 import structlog

@@ -5,8 +5,6 @@ whose average is the *update*. A node that holds the previous global weights app
 result, the next *state*. Merges take turns among the *shards* of the model, and a *rotation* covers each once.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
 from enum import IntEnum

@@ -1,7 +1,5 @@
 """The rules for a record that combines two branches (docs/PROTOCOL.md, "Combining branches")."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Sequence
 from dataclasses import dataclass
 from typing import Literal

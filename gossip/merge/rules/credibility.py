@@ -4,8 +4,6 @@ Anyone can sign a branch, and a combination that keeps it takes over its counts,
 therefore compare those counts with what their own branch has gained in the same time.
 """
 
-from __future__ import annotations
-
 import statistics
 from collections.abc import Collection, Sequence
 

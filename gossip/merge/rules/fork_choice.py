@@ -1,7 +1,5 @@
 """Compares the heads of two branches, as pure functions. Both sides of a fork must arrive at the same answers."""
 
-from __future__ import annotations
-
 from gossamer.gossip.merge.messages import BranchHead, MergeRecord
 from gossamer.gossip.merge.rules.record import record_hash
 from gossamer.gossip.merge.rules.work import Work, lead, side_by_side

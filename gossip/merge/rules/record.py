@@ -7,8 +7,6 @@ can fork: in a long network partition the quorums of two electorates need not in
 the two sides when they meet.
 """
 
-from __future__ import annotations
-
 import itertools
 import statistics
 from collections import Counter, defaultdict

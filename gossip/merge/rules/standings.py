@@ -5,8 +5,6 @@ If newcomers must earn their place, a few contributions that agree with the vote
 many more, because voters judge the others and decide the merges. All windows count rotations.
 """
 
-from __future__ import annotations
-
 import statistics
 from collections import Counter
 from collections.abc import Collection, Sequence

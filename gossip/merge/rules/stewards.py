@@ -4,8 +4,6 @@ A record holds the decisions that are in force, and never older ones than its pa
 being that rollback, so each happens once.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from blake3 import blake3

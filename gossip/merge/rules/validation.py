@@ -1,7 +1,5 @@
 """Checks a whole record or commit from a peer against the rules in ``record`` and ``combination``."""
 
-from __future__ import annotations
-
 from msgspec import UNSET
 
 from gossamer.gossip.merge.messages import (

@@ -1,7 +1,5 @@
 """What each contribution weighs: in a sum, in a branch's work, in the learning rates, and in users' shares."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass
 

@@ -8,8 +8,6 @@ The list is bounded as in the Space-Saving algorithm: once it is full, every unl
 tokens as the smallest entry. No count then ever falls, so a record still contains all of its ancestors.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 
 from gossamer.gossip.merge.messages import WORK_MEMBERS_MAX, WORK_TOKENS_MAX, Kept, MemberWork

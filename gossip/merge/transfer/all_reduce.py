@@ -4,8 +4,6 @@ The owners of each partition fetch it from every contributor and average it, and
 results. Blobs are opaque here: the host does the arithmetic.
 """
 
-from __future__ import annotations
-
 import contextlib
 import math
 from collections.abc import Awaitable, Callable, Collection, Sequence
@@ -350,7 +348,7 @@ class AllReduce:
             return await self._host.sums.apply_update(parent, partition, update)
         except ResultRefused:
             raise
-        except (GossamerError, OSError):
+        except GossamerError, OSError:
             return None
 
     async def _sum(
@@ -373,7 +371,7 @@ class AllReduce:
                 )
             except InputRefused as refused:
                 missing.add(refused.peer)
-            except (GossamerError, OSError):
+            except GossamerError, OSError:
                 pass  # A local failure, such as a full disk. No peer is at fault.
 
         if not missing and (round_ := self._round_after(parent)) is not None:

@@ -4,8 +4,6 @@ The rival may be a single home uplink. Each member therefore takes only its shar
 rest from its partners, so that the rival uploads its state about once.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Sequence
 
 import trio

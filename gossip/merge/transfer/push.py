@@ -5,8 +5,6 @@ owners from the members that contributed to both of the last two merges. An owne
 contributors. A wrong prediction wastes some bytes, and the real owners fetch their inputs as usual.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections import defaultdict
 from collections.abc import Collection, Sequence

@@ -6,8 +6,6 @@ because the record names the update's hash. Voters never depend on one, and a re
 owners.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Awaitable, Callable, Collection, Sequence
 from weakref import WeakValueDictionary

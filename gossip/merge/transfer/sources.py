@@ -1,7 +1,5 @@
 """Fetches the blobs of a merge from whichever of their holders is best placed to send them."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Sequence
 
 import trio

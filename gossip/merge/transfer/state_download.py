@@ -5,8 +5,6 @@ merge that is the head at that moment, and is then advanced by the update of eve
 the partitions in transit. The chain and the store show which ones are done, so a restart needs no other record.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections import deque
 from collections.abc import Awaitable, Callable, Sequence

@@ -1,23 +1,18 @@
 """Runs the transfers of one phase of a merge, and gives up on those that take much longer than most."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Awaitable, Callable, Collection
-from typing import TypeVar
 
 import trio
 
 from gossamer.common.errors import GossamerError
-
-K = TypeVar("K")
 
 
 class TooLate(GossamerError):
     """A transfer was abandoned, because most others had long finished."""
 
 
-async def run_transfers(
+async def run_transfers[K](
     keys: Collection[K],
     transfer: Callable[[K], Awaitable[None]],
     grace_s: Callable[[K, float], float] = lambda key, taken_s: math.inf,

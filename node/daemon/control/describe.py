@@ -1,7 +1,5 @@
 """Builds the NodeStatus of a running node."""
 
-from __future__ import annotations
-
 import trio
 from msgspec.structs import replace
 

@@ -6,8 +6,6 @@ The client sends the first and the node answers with the second, so a process th
 pose as one. The secrets are new at every start.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import os

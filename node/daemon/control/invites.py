@@ -1,7 +1,5 @@
 """Chooses the addresses for an invite and determines who can use them. No I/O."""
 
-from __future__ import annotations
-
 import ipaddress
 import re
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """Control-socket replies shared by members and rendezvous peers: status, invites, adverts and the spec."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable, Sequence
 from typing import Any, Protocol

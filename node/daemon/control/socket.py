@@ -12,15 +12,13 @@ Only the home's owner can use it (``node.daemon.control.endpoints``). An excepti
 that request. A stale socket is replaced, which is safe because the server holds the home's lock.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 from collections.abc import Awaitable, Callable, Iterator, Mapping
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
-from typing import Annotated, Any, Literal, TypeVar
+from typing import Annotated, Any, Literal
 
 import msgspec
 import structlog
@@ -36,7 +34,6 @@ from gossamer.node.model.chat_request import Chat, Sample
 from gossamer.node.model.export_request import Export
 from gossamer.node.params import Params
 
-T = TypeVar("T")
 LIMITS = Limits()
 log = structlog.get_logger()
 
@@ -346,7 +343,7 @@ def _error_reply(code: str, what: str, why: str = "", fix: str = "") -> dict[str
     return {"error": {"code": code, "what": what, "why": why, "fix": fix}}
 
 
-async def ask(
+async def ask[T](
     path: Path,
     method: str,
     params: Params | None = None,
@@ -408,7 +405,7 @@ async def _connect(path: Path) -> trio.SocketStream:
         ) from error
 
 
-def call(
+def call[T](
     path: Path,
     method: str,
     params: Params | None = None,

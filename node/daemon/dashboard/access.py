@@ -1,7 +1,5 @@
 """Decides who may read the dashboard, and who may use its controls."""
 
-from __future__ import annotations
-
 import os
 import secrets
 import socket

@@ -5,8 +5,6 @@ tabs of one browser share a window. One that falls behind is disconnected;
 its browser reconnects and gets the full history again.
 """
 
-from __future__ import annotations
-
 import contextlib
 import secrets
 from collections.abc import Awaitable, Callable, Mapping, Sequence
@@ -169,7 +167,7 @@ class Dashboard:
         for window in [*self._windows]:
             try:
                 window.send_nowait(message)
-            except (trio.WouldBlock, trio.BrokenResourceError):
+            except trio.WouldBlock, trio.BrokenResourceError:
                 window.close()
                 self._windows.remove(window)
 

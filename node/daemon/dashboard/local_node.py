@@ -1,7 +1,5 @@
 """The dashboard's data source for the node in this process, available from startup on."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any

@@ -1,7 +1,5 @@
 """Limits the CPU time spent on the dashboard's sample text, so that generating it does not slow down training."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any, NamedTuple
 

@@ -3,8 +3,6 @@
 Monitored nodes report their own status. All other members are drawn from what the monitored nodes know about them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 

@@ -8,8 +8,6 @@ The key outlives the process and is part of every link to the page, so the contr
 need more: a POST with a token that is new at every start, over a connection of the node's own user.
 """
 
-from __future__ import annotations
-
 import secrets
 import zlib
 from collections.abc import Awaitable, Callable, Mapping

@@ -1,7 +1,5 @@
 """Puts a question to the tuned model and the base model, through a handler of ``chat``."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import Literal, cast

@@ -1,7 +1,5 @@
 """The dashboard of a run whose node has stopped, read from its home."""
 
-from __future__ import annotations
-
 import contextlib
 import secrets
 from collections.abc import Callable, Sequence

@@ -5,8 +5,6 @@ after a few seconds without other output. This runs in a thread because the long
 torch, block the event loop or happen before it exists.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import sys

@@ -5,8 +5,6 @@ connection limit, a new client evicts the oldest, so idle connections cannot loc
 carries one request. A reply may be a stream, and the handler must limit the number of those.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections import deque
 from collections.abc import Awaitable, Callable

@@ -6,8 +6,6 @@ libraries that use the standard ``logging`` module go to the same destination.
 The fields ``activity`` and ``brief`` of an event are not logged: see ``activity.py`` and ``terminal.py``.
 """
 
-from __future__ import annotations
-
 import contextlib
 import logging
 import os

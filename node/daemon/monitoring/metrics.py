@@ -6,8 +6,6 @@ here. The status is immutable, so a worker thread can render it while the event 
 Only the few largest contributors are labelled by peer id, so the number of series does not grow with the swarm.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Callable, Iterator, Mapping
 

@@ -3,8 +3,6 @@
 prometheus-client's own server is not used because it starts a thread per connection, without any limits.
 """
 
-from __future__ import annotations
-
 import errno
 from collections.abc import Awaitable, Callable
 

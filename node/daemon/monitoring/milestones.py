@@ -1,7 +1,5 @@
 """The few events of a running node that stay on a terminal: who comes and goes, and about ten of the merges."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from gossamer.common.formatting import percent, pluralize

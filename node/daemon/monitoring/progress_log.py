@@ -1,7 +1,5 @@
 """Progress lines of a running node, and its summary when the run finishes or the node stops early."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable, Iterator, Sequence
 

@@ -4,8 +4,6 @@ It samples the status on a timer, so its cost does not depend on how often the s
 logged and does not affect the node.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from functools import partial
 from pathlib import Path

@@ -5,8 +5,6 @@ Steps never decrease within a tag, so steps that are repeated after a crash are 
 two points grows with the step, which keeps a run of a billion steps below 1 MB per tag.
 """
 
-from __future__ import annotations
-
 import math
 import struct
 from collections.abc import Iterator, Sequence

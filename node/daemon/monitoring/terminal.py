@@ -3,8 +3,6 @@
 It shows warnings, and the events that are logged with ``brief``: either their rows, or True to show them as a note.
 """
 
-from __future__ import annotations
-
 import contextlib
 import shutil
 import sys

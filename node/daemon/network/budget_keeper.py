@@ -5,8 +5,6 @@ come on top. A limit can be exceeded by the traffic of one polling interval plus
 but a killed process loses up to ``UNSAVED_BYTES_MAX`` plus the traffic since the last poll.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Chooses the ports that the user has left open, and keeps them, so that invites still find a restarted node."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from typing import Annotated
 

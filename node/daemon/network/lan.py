@@ -11,8 +11,6 @@ zeroconf's threads pass names through a short queue, and the names are resolved 
 its cache but not its CPU use, so a multicast flood costs every node on the network some CPU time.
 """
 
-from __future__ import annotations
-
 import contextlib
 import ipaddress
 import queue
@@ -205,7 +203,7 @@ class LanNames:
             nonce, sealed = data[:NONCE_BYTES], data[NONCE_BYTES:]
             try:
                 data = self._cipher.decrypt(nonce, sealed, self.tag.encode())
-            except (InvalidTag, ValueError):
+            except InvalidTag, ValueError:
                 return None
         peer = PeerId(data.decode(errors="replace"))
         try:

@@ -4,8 +4,6 @@ The socket is connected to the default gateway from this machine's routing table
 hosts are ignored. Replies are size-limited and validated. As with UPnP, their claims are not trusted.
 """
 
-from __future__ import annotations
-
 import ipaddress
 import re
 import secrets

@@ -8,26 +8,24 @@ Only a mapping that the router granted to this machine is ever removed. The mapp
 expires with its lease. Some routers support only permanent mappings, so those are recorded on disk before
 they are created, and the next start removes any leftovers.
 
-miniupnpc blocks, so its calls run in threads, one at a time. It follows URLs supplied by devices on the local
-network and does not limit the size of their replies.
+The UPnP client blocks, so its calls run in threads, one at a time. miniupnpc follows URLs supplied by devices on
+the local network and does not limit the size of their replies.
 """
-
-from __future__ import annotations
 
 import contextlib
 import ipaddress
 import socket
+import sys
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from functools import partial
-from typing import Any, Protocol, TypeVar
+from typing import Any, Protocol
 from urllib.parse import urlsplit
 
 import msgspec
 import structlog
 import trio
 
-from gossamer.common.system import upnp_library
 from gossamer.gossip.address_ranges import is_public_host
 from gossamer.gossip.discovery.own_addresses import NO_HOST, ROUTER, OwnAddresses
 from gossamer.gossip.disk import Disk
@@ -57,7 +55,6 @@ LEFT_OVER_MAX = 8
 REFUSES_LEASES = ("OnlyPermanentLeasesSupported", "Invalid Args")
 """The errors (725 and 402) of routers that support only permanent mappings."""
 
-T = TypeVar("T")
 
 log = structlog.get_logger()
 
@@ -299,7 +296,7 @@ class UpnpRouter:
     def __init__(self, host: str) -> None:
         self._interface = None if ipaddress.IPv4Address(host).is_unspecified else host
         self._upnp: Any = None
-        """miniupnpc's client, once ``discover`` has succeeded."""
+        """The client, once ``discover`` has succeeded."""
         self._one_at_a_time = trio.CapacityLimiter(1)
         """An abandoned call holds this until its thread finishes."""
 
@@ -332,7 +329,7 @@ class UpnpRouter:
     async def external_address(self) -> str:
         return str(await self._ask(self._upnp.externalipaddress, CALL_S_MAX))
 
-    async def _ask(self, call: Callable[[], T], timeout_s: float) -> T:
+    async def _ask[T](self, call: Callable[[], T], timeout_s: float) -> T:
         try:
             with trio.fail_after(timeout_s):
                 # libp2p installs stubs for an older trio, in which this parameter had another name.
@@ -349,11 +346,17 @@ class UpnpRouter:
 
 def _search(interface: str | None) -> Any:
     """Find the gateway. Runs in a worker thread. Raises RouterError."""
-    _check_multicast_route(interface)
-    try:
-        upnp = upnp_library.load().UPnP(multicastif=interface)
-    except ImportError as error:
-        raise RouterError(f"UPnP is unavailable: {error}") from error
+    own_host = _multicast_source(interface)
+    if sys.platform == "win32":
+        from gossamer.common.system.windows_upnp import Gateway
+
+        try:
+            return Gateway(own_host)
+        except OSError as error:
+            raise RouterError("no router answers by UPnP") from error
+    import miniupnpc
+
+    upnp = miniupnpc.UPnP(multicastif=interface)
     try:
         upnp.discover()
         control = upnp.selectigd()
@@ -366,8 +369,8 @@ def _search(interface: str | None) -> Any:
     return upnp
 
 
-def _check_multicast_route(interface: str | None) -> None:
-    """Raise RouterError if there is no multicast route. miniupnpc would print that error to standard error."""
+def _multicast_source(interface: str | None) -> str:
+    """Return this machine's address. Raises RouterError if there is no route, an error that miniupnpc would print."""
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as probe:
         try:
             if interface is not None:
@@ -375,6 +378,7 @@ def _check_multicast_route(interface: str | None) -> None:
             probe.connect(SSDP_ADDRESS)
         except OSError as error:
             raise RouterError(f"there is no local network to ask: {error.strerror}") from error
+        return str(probe.getsockname()[0])
 
 
 def is_local(host: str) -> bool:

@@ -4,8 +4,6 @@ Every method ends with this process, even if it is killed. On Linux and macOS, t
 as long as ``cat`` reads from a pipe that only this process has open.
 """
 
-from __future__ import annotations
-
 import contextlib
 import ctypes
 import subprocess

@@ -1,7 +1,5 @@
 """Polls the battery and the node's GPUs, and pauses the node by the rules of ``node.progress.yielding``."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Callable, Sequence
 

@@ -4,8 +4,6 @@ The watchdog shows only that the event loop is running. It does not check traini
 then kill nodes that are waiting for a merge.
 """
 
-from __future__ import annotations
-
 import contextlib
 import socket
 from collections.abc import Callable, Mapping

@@ -1,7 +1,5 @@
 """Classifies termination signals: the first one, duplicates of it, and a deliberate second one."""
 
-from __future__ import annotations
-
 from typing import Literal
 
 DEBOUNCE_S = 1.0

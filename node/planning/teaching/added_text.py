@@ -4,15 +4,13 @@ The text becomes a mixture of two sources: what is new, and what the earlier run
 held-out passages as its validation data. Both are in the run's files, so a newcomer needs nothing of the earlier run.
 """
 
-from __future__ import annotations
-
 import tempfile
 from collections import Counter
 from collections.abc import Iterator
 from contextlib import ExitStack
 from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import BinaryIO
+from typing import Any, BinaryIO
 
 import structlog
 from msgspec import structs
@@ -182,7 +180,7 @@ def _mixed(
     kept = kept[: SOURCES_MAX - 2]
     source, section = second
     share = float(f"{source.share * first_share(each.share for each, _ in kept):.2g}")
-    fields = structs.asdict(section) | {"label": EARLIER}
+    fields: dict[str, Any] = structs.asdict(section) | {"label": EARLIER}
     pairs = [
         (source._replace(share=share), MixedSourceSpec(source=source.source, share=share, **fields)),
         *kept,

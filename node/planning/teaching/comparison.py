@@ -1,7 +1,5 @@
 """Plans the same job for several models, for ``gossamer data show``. No weights are downloaded."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path

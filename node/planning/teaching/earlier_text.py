@@ -1,7 +1,5 @@
 """Recognizes the text that an earlier run has trained or held out, also where an edit has moved it. No I/O."""
 
-from __future__ import annotations
-
 from array import array
 from collections.abc import Iterable, Iterator, Sequence
 from itertools import groupby

@@ -1,7 +1,5 @@
 """What the plan for teaching a pretrained model says about its text."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from gossamer.node.planning.data_files import DataSummary

@@ -1,7 +1,5 @@
 """Estimates whether a current model would read a text in far fewer tokens, without downloading any. No I/O."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Finds the script in which a text is written. No I/O."""
 
-from __future__ import annotations
-
 import re
 import unicodedata
 from collections import Counter, defaultdict

@@ -1,7 +1,5 @@
 """Counts the tokens in a sample of plain text: which rows are worth training, and how well the tokenizer suits it."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Follows this node's moves along the merge chain. A branch that it has to drop is saved, counted and announced."""
 
-from __future__ import annotations
-
 import contextlib
 import math
 from collections.abc import Callable, Collection, Sequence

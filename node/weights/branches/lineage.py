@@ -4,8 +4,6 @@ A fork begins where members part. These *marks* therefore show at which merge a 
 node's data.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import msgspec

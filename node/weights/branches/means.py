@@ -1,7 +1,5 @@
 """Downloads, averages and evaluates the weights of a rival branch, one partition at a time."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Callable, Sequence
 from functools import partial

@@ -1,7 +1,5 @@
 """Chooses which of two branches to keep by their held-out losses. No I/O."""
 
-from __future__ import annotations
-
 import math
 from typing import NamedTuple
 

@@ -1,7 +1,5 @@
 """Connects a run's defenses to the node: its heartbeats, its status and its operator's commands."""
 
-from __future__ import annotations
-
 from functools import partial
 
 import trio

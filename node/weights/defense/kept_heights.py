@@ -3,8 +3,6 @@
 The choice depends on heights alone, so that all members keep the same merges and a majority can vote for one.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Sequence
 
 from gossamer.common.size_policy import LARGE_STATE_BYTES

@@ -1,7 +1,5 @@
 """Keeps a few earlier merges on disk for a rollback, and among them always the last good one."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Callable, Sequence
 

@@ -4,8 +4,6 @@ The operator's vote survives a restart. A vote for a repair is not stored, becau
 run with stewards, a decision takes the place of the votes.
 """
 
-from __future__ import annotations
-
 import contextlib
 import math
 

@@ -5,8 +5,6 @@ stewards, a steward's node orders it. A node acts only on a point that it has ju
 because the others may have repaired the run while it was away.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Awaitable, Callable, Sequence
 

@@ -5,13 +5,10 @@ at the end of the run, they therefore compare their best merges, and fetch the o
 node takes it only if it was a merge of this run, and if its own measurement does not find it clearly worse.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections import Counter
 from collections.abc import Sequence
 from functools import partial
-from typing import TypeVar
 
 import structlog
 import trio
@@ -45,7 +42,6 @@ from gossamer.node.weights.evaluation.messages import (
 from gossamer.p2p.transport import PeerId
 from gossamer.training.spec.defaults import is_for_strangers
 
-T = TypeVar("T", bound=GossipMessage)
 Request = WantBestMerge | WantBestWeights | WantMergeSeen
 
 ASKED_MAX = 64
@@ -201,7 +197,9 @@ class BestSharing:
         present = {*self._node.contact.members.alive(trio.current_time()), *connected.intersection(voters)}
         return sorted(present, key=lambda peer: (peer not in voters, peer))[:ASKED_MAX]
 
-    async def _ask_all(self, peers: Sequence[PeerId], want: Request, kind: type[T]) -> dict[PeerId, T]:
+    async def _ask_all[T: GossipMessage](
+        self, peers: Sequence[PeerId], want: Request, kind: type[T]
+    ) -> dict[PeerId, T]:
         answers: dict[PeerId, T] = {}
 
         async def ask(peer: PeerId) -> None:

@@ -7,8 +7,6 @@ nothing. The majority includes the roster of the last merge, so a member that is
 In a run with stewards, only their requests and their curves count.
 """
 
-from __future__ import annotations
-
 import math
 
 import structlog

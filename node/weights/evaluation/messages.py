@@ -1,7 +1,5 @@
 """The messages with which members that hold out the same data compare their best merges."""
 
-from __future__ import annotations
-
 from typing import Annotated
 
 from msgspec import Meta

@@ -4,8 +4,6 @@ Training never pauses. The weights change in one short call on the training work
 progress made in the meantime: ``live <- live + (mixed - own snapshot)``. A failed exchange changes nothing.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 
 import structlog

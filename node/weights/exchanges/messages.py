@@ -1,7 +1,5 @@
 """The messages with which two members exchange weights between merges."""
 
-from __future__ import annotations
-
 import msgspec
 
 from gossamer.gossip.messages import BlobRef, Count, GossipMessage, Hash, Signature

@@ -11,8 +11,6 @@ flip decides whether a member offers at once or first waits for an offer.
 Merges must call ``cancel_mixes`` when they change the weights.
 """
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 from collections.abc import Callable

@@ -4,18 +4,13 @@ Picking the faster of two keeps all members mixing with each other, including sl
 traffic over the faster links (the power of two choices, Mitzenmacher 2001).
 """
 
-from __future__ import annotations
-
 import random
 from collections import OrderedDict
 from collections.abc import Callable, Iterator, Sequence
 from itertools import islice
-from typing import TypeVar
 
 from gossamer.p2p.transport import PeerId
 from gossamer.training.spec.sections import PartnerChoice
-
-T = TypeVar("T")
 
 PEERS_REMEMBERED = 1024
 DECAY = 0.7
@@ -56,7 +51,7 @@ class Partners:
             self._took_s.popitem(last=False)
 
 
-def in_random_order(items: Sequence[T], rng: random.Random) -> Iterator[T]:
+def in_random_order[T](items: Sequence[T], rng: random.Random) -> Iterator[T]:
     """Yield ``items`` in random order, with a lazy Fisher-Yates shuffle."""
     rest = list(items)
     while rest:

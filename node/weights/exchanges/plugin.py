@@ -1,7 +1,5 @@
 """Plugs exchanges and merge previews into weights mode. Previews need snapshots, so every run serves them."""
 
-from __future__ import annotations
-
 import statistics
 from collections.abc import Callable
 from functools import partial

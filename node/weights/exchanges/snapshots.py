@@ -7,8 +7,6 @@ Snapshots are taken on request, not on a schedule, because their age is lost pro
 to where the peer was when the snapshot was taken, so snapshots half an interval old undo a quarter of it.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from dataclasses import dataclass, field
 

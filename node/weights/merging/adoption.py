@@ -7,8 +7,6 @@ One rule serves an ordinary merge, a wake-up, a download, a combination and a st
 * Otherwise, and if the merge does not continue the base, the global weights replace the shard.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import NamedTuple

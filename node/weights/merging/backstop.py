@@ -4,8 +4,6 @@ Evaluating every merge would cost more than the merges do. One is evaluated if i
 ruins the model at once has to be; if a recent one did harm; and otherwise as often as a small time budget allows.
 """
 
-from __future__ import annotations
-
 import math
 from collections import deque
 from collections.abc import Sequence

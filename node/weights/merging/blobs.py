@@ -1,7 +1,5 @@
 """Fetches the blobs of merges, and pins those that other members hand over."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from gossamer.gossip.blobs.fetcher import BlobFetcher

@@ -5,8 +5,6 @@ or, if that would take too long, 8 bits. The owners then send their sums as prec
 All members wait for such a merge, so it keeps the usual codec if 8 bits would take too long as well.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import trio

@@ -1,7 +1,5 @@
 """Encodes this node's contributions to merges, and pins their inputs until the round is decided."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from functools import partial
 

@@ -4,8 +4,6 @@ The newest result of a partition is in memory. The disk has an earlier one and t
 restarted node computes it again.
 """
 
-from __future__ import annotations
-
 import itertools
 from dataclasses import dataclass
 

@@ -1,7 +1,5 @@
 """The global weights that a node holds, and the merge that they come from. No I/O."""
 
-from __future__ import annotations
-
 import torch
 
 from gossamer.common.errors import GossamerError

@@ -5,8 +5,6 @@ because it may become their only holder. Consensus is in ``gossip.merge``, and t
 ``node.weights.merging.values``.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass

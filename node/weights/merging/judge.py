@@ -1,7 +1,5 @@
 """The node's side of the checks in a robust run: it recomputes sums, keeps evidence, and evaluates proposed merges."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Callable, Sequence
 

@@ -3,8 +3,6 @@
 The weights and their account change in one call on the training worker, so a checkpoint sees both or neither.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass, replace

@@ -4,8 +4,6 @@ A pseudo-gradient of a few steps is noisy, so an honest one is now and then left
 of merges, a penalty for each would get its author banned. Only a streak of them is penalized.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable
 

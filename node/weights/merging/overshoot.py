@@ -1,7 +1,5 @@
 """Warns once if a swarm has grown too large for the outer step of its run."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import structlog

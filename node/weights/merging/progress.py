@@ -10,8 +10,6 @@ In a shard, ``trained == merged + discarded + unmerged``. A contribution covers 
 was made. They stay unmerged until a merge that includes them is adopted, so a failed round loses and repeats none.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, field, replace

@@ -4,8 +4,6 @@ A result is twice the size of the model. For large models and frequent merges, o
 full, because disks are slow and wear out. The blobs stay pinned for as long as recovery needs them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from gossamer.gossip.blobs.store import BlobStore

@@ -5,8 +5,6 @@ may be lost in a power failure, as long as the update and the previous result ca
 (``node.weights.merging.recovery``). A restarted node recomputes what is missing.
 """
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 from collections import deque

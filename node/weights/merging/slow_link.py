@@ -1,7 +1,5 @@
 """Notices that this node receives data more slowly than merges produce it, so that it cannot catch up."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Sequence
 from itertools import pairwise

@@ -1,7 +1,5 @@
 """Notices that a fine-tune's links are too slow for merges, in which case one-byte mode would learn more."""
 
-from __future__ import annotations
-
 import trio
 
 from gossamer.common.formatting import rough_duration

@@ -4,8 +4,6 @@ When that side's training arrives, such a *stray* is subtracted like any merged 
 own branch merges the same steps: the mean of two branches that both have them has them once. No I/O.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
 from typing import NamedTuple

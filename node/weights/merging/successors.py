@@ -4,8 +4,6 @@ A member that has signed a record holds its results. A sole voter signs alone, s
 manifests instead.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 
 import trio

@@ -1,7 +1,5 @@
 """Sums partitions and applies updates, and decides what other members' values are checked against."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from functools import partial
 

@@ -4,8 +4,6 @@ This module maintains the report of the last merge and the ``NodeState`` that re
 restarts. It assumes that adoptions arrive oldest first, each after the live weights were rebased.
 """
 
-from __future__ import annotations
-
 import contextlib
 import math
 from collections.abc import Awaitable, Callable

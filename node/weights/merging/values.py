@@ -4,8 +4,6 @@ Everything that must be bit-identical on all members is computed on the CPU from
 order. A sum enters this node's error-feedback residual only after ``settle`` reports that it was committed.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass, field

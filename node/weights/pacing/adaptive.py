@@ -8,8 +8,6 @@ A member that is slow because of its long steps would hold up any merge that wai
 between two steps to adopt the merges that it missed and, when it is due to contribute, to await a call.
 """
 
-from __future__ import annotations
-
 import bisect
 import dataclasses
 import math

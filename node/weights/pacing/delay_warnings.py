@@ -1,7 +1,5 @@
 """Tells both sides what a slow member with its own data costs: time if the run waits for it, or else unread data."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Sequence
 

@@ -1,7 +1,5 @@
 """The merge interval that a node asks for because of its budget for disk writes."""
 
-from __future__ import annotations
-
 import structlog
 
 from gossamer.common.formatting import format_bytes

@@ -5,8 +5,6 @@ into steps of the schedule, and skips ahead if that is further than its own step
 merged does not count. A member that is cut off still reaches the end by its own steps.
 """
 
-from __future__ import annotations
-
 import statistics
 from collections import Counter, deque
 from collections.abc import Mapping, Sequence

@@ -1,7 +1,5 @@
 """The pace of a fixed schedule: every member takes part in a merge at each of the schedule's merge points."""
 
-from __future__ import annotations
-
 import trio
 
 from gossamer.gossip.membership.messages import Heartbeat

@@ -5,8 +5,6 @@ longest interval among the members that are not *slow*. A member is slow if it n
 a majority does, so a majority is never slow and can always commit a merge by itself.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass

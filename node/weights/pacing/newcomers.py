@@ -3,8 +3,6 @@
 The voters commit a merge without them, so a call that came right afterwards would find none of them ready.
 """
 
-from __future__ import annotations
-
 import math
 import statistics
 from collections.abc import Sequence

@@ -5,8 +5,6 @@ program is busy with something else, such as validation, reports a speed of 0. B
 but contribute only when they have been asked to merge their remaining steps.
 """
 
-from __future__ import annotations
-
 import math
 
 import trio

@@ -5,8 +5,6 @@ only its contributions. A download limit therefore decides whether it can follow
 contributes.
 """
 
-from __future__ import annotations
-
 import math
 from collections import deque
 from collections.abc import Sequence

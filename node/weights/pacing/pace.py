@@ -1,7 +1,5 @@
 """The interface between a node and its pace. ``fixed`` and ``adaptive`` implement it."""
 
-from __future__ import annotations
-
 from typing import Protocol
 
 from gossamer.gossip.membership.messages import Heartbeat

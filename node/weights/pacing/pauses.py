@@ -1,7 +1,5 @@
 """How members that take no steps affect the pace. No member waits for them, although paused ones vote and adopt."""
 
-from __future__ import annotations
-
 import trio
 
 from gossamer.gossip.membership.messages import Heartbeat

@@ -6,8 +6,6 @@ and counted. The final merge stops all members and includes whatever progress a 
 Progress is the fraction of inner steps taken. Merge points are numbered from 1, and 0 means that none has passed.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from dataclasses import dataclass

@@ -8,8 +8,6 @@ Whatever members claim, the progress advances at no less than ``1 / (CAUTION * s
 Among friends, the end of the run also waits for a share whose holders are offline or paused, for a bounded time.
 """
 
-from __future__ import annotations
-
 import math
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Sequence

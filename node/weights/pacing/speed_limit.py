@@ -5,8 +5,6 @@ steward's node signs a limit from its own speed, which every member observes, al
 renews the limit from the run's present point, so that slow periods build up no credit.
 """
 
-from __future__ import annotations
-
 import math
 
 import trio

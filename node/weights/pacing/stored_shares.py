@@ -1,7 +1,5 @@
 """Keeps the unread shares on disk, so that a run still waits for an absent member's data after a restart."""
 
-from __future__ import annotations
-
 import contextlib
 import math
 

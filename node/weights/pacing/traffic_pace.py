@@ -4,8 +4,6 @@ The budget plans for the usual merges. A node also counts what it really transfe
 half of the reserve, merges give way to it.
 """
 
-from __future__ import annotations
-
 from gossamer.node.estimates.traffic_budget import RESERVE_SHARE, TrafficBudget
 from gossamer.node.weights.pacing.intervals import INTERVAL_S_PER_MEMBER, SwarmPace
 

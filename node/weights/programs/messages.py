@@ -1,7 +1,5 @@
 """The messages with which a member passes the state of its program to another."""
 
-from __future__ import annotations
-
 from gossamer.gossip.messages import BlobRef, Count, GossipMessage
 from gossamer.p2p.transport import ProtocolName
 

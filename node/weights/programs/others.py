@@ -1,7 +1,5 @@
 """What the heartbeats of the other members say about their programs. No I/O."""
 
-from __future__ import annotations
-
 import math
 import statistics
 from collections.abc import Iterable, Sequence

@@ -4,8 +4,6 @@ The program waits, and serves commands, until the node sends ``Resume``: at its 
 and at its end until its last steps are merged and the other members have finished.
 """
 
-from __future__ import annotations
-
 import contextlib
 import math
 from collections.abc import Callable

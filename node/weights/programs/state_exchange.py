@@ -1,7 +1,5 @@
 """Passes the file of ``node.runs.program_state`` from a member to one that joins or has been away."""
 
-from __future__ import annotations
-
 import contextlib
 import math
 from collections.abc import Sequence

@@ -5,8 +5,6 @@ A bulk frame carries whole chunks without copies, but blocks the connection whil
 only the receiver, which can measure the link, may request bulk frames, and it does so per stream.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from typing import Protocol
 

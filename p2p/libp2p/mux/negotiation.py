@@ -1,7 +1,5 @@
 """Negotiates yamux after the Noise handshake. Either side may still reject the connection at this point."""
 
-from __future__ import annotations
-
 import contextlib
 
 from gossamer.common.errors import NotAllowed, StreamBroken

@@ -1,7 +1,5 @@
 """The frames that wait to be written to a connection. Those of short streams overtake those of long ones."""
 
-from __future__ import annotations
-
 from collections import deque
 from dataclasses import dataclass, field
 from typing import NamedTuple

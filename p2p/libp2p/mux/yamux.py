@@ -5,8 +5,6 @@ closed window after five seconds, and sends a frame for every read. This one bou
 streams, queued frames and silence.
 """
 
-from __future__ import annotations
-
 import logging
 import struct
 from collections.abc import Callable
@@ -200,7 +198,7 @@ class YamuxSession:
             self._writing = True
             try:
                 await self._write_next()
-            except (trio.BrokenResourceError, trio.ClosedResourceError):
+            except trio.BrokenResourceError, trio.ClosedResourceError:
                 return self.end("the connection broke", broken=True)
             self._writing = False
             self._admit_senders()
@@ -237,7 +235,7 @@ class YamuxSession:
     async def _read_frames(self) -> None:
         try:
             await self._read_to_end()
-        except (trio.BrokenResourceError, trio.ClosedResourceError):
+        except trio.BrokenResourceError, trio.ClosedResourceError:
             self.end("the connection broke", broken=True)
 
     async def _read_to_end(self) -> None:

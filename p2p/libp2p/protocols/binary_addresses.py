@@ -1,7 +1,5 @@
 """Conversion between text multiaddrs and the binary form that libp2p's protocols carry."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Iterable
 

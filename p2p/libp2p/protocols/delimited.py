@@ -1,16 +1,10 @@
 """Length-prefixed protobuf messages. Sizes are checked before anything is read, and the caller sets deadlines."""
 
-from __future__ import annotations
-
-from typing import TypeVar
-
 import trio
 from google.protobuf.message import DecodeError, Message
 
 from gossamer.common.errors import MalformedMessage, StreamBroken
 from gossamer.p2p.streams.frames import receive_exactly, varint
-
-M = TypeVar("M", bound=Message)
 
 
 async def send(stream: trio.abc.SendStream, message: Message) -> None:
@@ -22,7 +16,7 @@ async def send(stream: trio.abc.SendStream, message: Message) -> None:
         raise StreamBroken(f"could not send: {error}") from error
 
 
-async def receive(stream: trio.abc.ReceiveStream, kind: type[M], *, bytes_max: int) -> M:
+async def receive[M: Message](stream: trio.abc.ReceiveStream, kind: type[M], *, bytes_max: int) -> M:
     """Receive one message without reading past its end. Raises MalformedMessage or StreamBroken."""
     size = 0
     for index in range(len(varint(bytes_max))):

@@ -3,8 +3,6 @@
 The addresses in an identify reply are unverified hints.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 

@@ -3,8 +3,6 @@
 Replies are truncated to fixed numbers of peers and addresses. They are untrusted: the caller decides what to dial.
 """
 
-from __future__ import annotations
-
 import contextlib
 import hashlib
 from collections.abc import Awaitable, Callable, Iterable

@@ -5,8 +5,6 @@ accepted only from a member or a relay at which we hold a reservation, and only 
 that the relay reported. A relay can therefore refuse or delay connections, but cannot impersonate a peer.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from typing import Any, NoReturn
 

@@ -5,8 +5,6 @@ observed address. Each NAT then treats the incoming packets as replies. The dial
 the relay observes, so it reuses the port of the connection to the relay.
 """
 
-from __future__ import annotations
-
 import contextlib
 import ipaddress
 import logging
@@ -188,7 +186,7 @@ def _public_endpoint(address: str) -> Endpoint | None:
     try:
         host, port = host_and_port(address)
         ip = ipaddress.ip_address(host)
-    except (AddressError, ValueError):
+    except AddressError, ValueError:
         return None
     return (host, port) if ip.is_global and not ip.is_multicast else None
 

@@ -4,9 +4,7 @@ The protobuf types come from py-libp2p. Its framing is not used: it omits the le
 specification requires, so it does not interoperate with other implementations.
 """
 
-from __future__ import annotations
-
-from typing import Any, TypeVar
+from typing import Any
 
 import trio
 from google.protobuf.message import Message
@@ -23,12 +21,11 @@ HOP_PROTOCOL = ProtocolName("/libp2p/circuit/relay/0.2.0/hop")
 STOP_PROTOCOL = ProtocolName("/libp2p/circuit/relay/0.2.0/stop")
 MESSAGE_BYTES_MAX = 4096
 
-M = TypeVar("M", bound=Message)
 
 __all__ = ["HolePunch", "HopMessage", "Limit", "Reservation", "Status", "StopMessage"]
 
 
-async def receive(stream: trio.abc.ReceiveStream, kind: type[M]) -> M:
+async def receive[M: Message](stream: trio.abc.ReceiveStream, kind: type[M]) -> M:
     return await delimited.receive(stream, kind, bytes_max=MESSAGE_BYTES_MAX)
 
 

@@ -5,8 +5,6 @@ be connected, and hold a reservation unless both ends are members. A reservation
 when its stream is reset. Keeping that stream open stops both sides from treating the connection as idle.
 """
 
-from __future__ import annotations
-
 import logging
 from collections import Counter
 from collections.abc import Callable
@@ -170,7 +168,7 @@ class RelayService:
                     if not remaining:
                         return nursery.cancel_scope.cancel()
                 await sink.send_eof()
-            except (trio.BrokenResourceError, trio.ClosedResourceError):
+            except trio.BrokenResourceError, trio.ClosedResourceError:
                 nursery.cancel_scope.cancel()
 
         async with trio.open_nursery() as nursery:

@@ -3,8 +3,6 @@
 The member alone decides, by its own clock, whether the ticket is still valid.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import trio

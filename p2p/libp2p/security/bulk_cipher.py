@@ -4,8 +4,6 @@ Each key is derived from the Noise key of that direction and the frame number. N
 limit, and a replayed, reordered or reflected frame fails to decrypt.
 """
 
-from __future__ import annotations
-
 import functools
 import itertools
 from collections.abc import Iterator

@@ -5,8 +5,6 @@ Only the dialler side exists, so such peers cannot connect to us. The messages a
 code can take seconds on a key that an attacker has crafted.
 """
 
-from __future__ import annotations
-
 import trio
 from libp2p.security.noise.patterns import PatternXX
 from libp2p.security.noise.pb.noise_pb2 import NoiseHandshakePayload

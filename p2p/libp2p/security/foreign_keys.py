@@ -3,8 +3,6 @@
 Gossamer nodes use only Ed25519, but nodes of the public DHT also use RSA, secp256k1 and ECDSA.
 """
 
-from __future__ import annotations
-
 import hashlib
 
 import base58
@@ -57,7 +55,7 @@ def verify_signature(key: bytes, signature: bytes, data: bytes) -> bool:
     try:
         parsed = PublicKey.FromString(key)
         _verify(parsed.key_type, parsed.data, signature, data)
-    except (DecodeError, InvalidSignature, UnsupportedAlgorithm, ValueError):
+    except DecodeError, InvalidSignature, UnsupportedAlgorithm, ValueError:
         return False
     return True
 

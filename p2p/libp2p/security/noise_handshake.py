@@ -8,8 +8,6 @@ in place of the key, and then receives the key (``admission``).
 All of py-libp2p's exceptions are translated here. The caller sets the deadline and decides which peers to admit.
 """
 
-from __future__ import annotations
-
 import logging
 import secrets
 from collections.abc import Callable

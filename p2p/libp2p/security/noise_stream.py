@@ -5,8 +5,6 @@ length and message. The socket wakes us only when a whole message has arrived (`
 that takes 45 packets, and each wake-up would take CPU time from training.
 """
 
-from __future__ import annotations
-
 import itertools
 import struct
 import sys

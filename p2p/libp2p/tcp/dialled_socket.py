@@ -3,8 +3,6 @@
 Web, SSH and mail servers send text, and TLS servers an alert. A node starts with non-printable or random bytes.
 """
 
-from __future__ import annotations
-
 import string
 
 import trio

@@ -1,7 +1,5 @@
 """Resolve ``/dnsaddr/`` addresses (https://github.com/multiformats/multiaddr/blob/master/protocols/DNSADDR.md)."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 
 import trio
@@ -23,7 +21,7 @@ async def text_records(name: str) -> list[str]:
     try:
         # Use a new resolver each time, because the machine may have moved to a network with another name server.
         answer = await Resolver().resolve(name, "TXT", lifetime=LOOKUP_TIMEOUT_S)
-    except (DNSException, OSError):
+    except DNSException, OSError:
         return []
     return [b"".join(record.strings).decode(errors="replace") for record in answer]
 

@@ -1,7 +1,5 @@
 """Dial a peer's addresses in parallel with staggered starts (Happy Eyeballs, RFC 8305 section 5)."""
 
-from __future__ import annotations
-
 import errno
 import ipaddress
 import os
@@ -69,7 +67,7 @@ def _may_be_blocked(address: str, error: BaseException) -> bool:
     """From macOS 15, a program without that permission is told that there is no route."""
     try:
         is_local = ipaddress.ip_address(address.split("/")[2]).is_private
-    except (IndexError, ValueError):
+    except IndexError, ValueError:
         return False
     return is_local and _reason(error) == os.strerror(errno.EHOSTUNREACH)
 

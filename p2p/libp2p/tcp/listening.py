@@ -1,7 +1,5 @@
 """Listening sockets and their multiaddrs."""
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import ipaddress

@@ -4,8 +4,6 @@ low-water marks.
 Reads and writes go to the non-blocking socket that trio wraps, which saves one event loop iteration per call.
 """
 
-from __future__ import annotations
-
 import contextlib
 import socket
 from dataclasses import dataclass

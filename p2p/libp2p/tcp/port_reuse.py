@@ -1,7 +1,5 @@
 """TCP simultaneous open (RFC 9293 section 3.5) from the port of an existing connection, whose NAT mapping is known."""
 
-from __future__ import annotations
-
 import socket as stdlib_socket
 from collections.abc import Sequence
 

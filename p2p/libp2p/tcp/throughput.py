@@ -3,8 +3,6 @@
 One fast burst is enough: an average would measure how busy the CPUs are, and bulk frames help most when they are.
 """
 
-from __future__ import annotations
-
 import math
 
 FAST_BYTES_PER_S = 16e6

@@ -192,12 +192,12 @@ async def test_missing_or_incompatible_package_fails(healthy: Home, monkeypatch:
     assert "'blake3" in finding.fix
 
 
-@pytest.mark.parametrize(("version", "level"), [("2.3.2", "ok"), ("4.0.0", "ok"), ("2.2.3", "fail")])
-async def test_newer_fastecdsa_is_accepted(
-    healthy: Home, monkeypatch: pytest.MonkeyPatch, version: str, level: str
-) -> None:
-    real = software.version_of
-    monkeypatch.setattr(software, "version_of", lambda name: version if name == "fastecdsa" else real(name))
+@pytest.mark.parametrize(
+    ("missing", "level"), [("coincurve", "ok"), ("fastecdsa", "ok"), ("noiseprotocol", "fail")]
+)
+async def test_only_the_unused_packages_of_libp2p_may_be_missing(healthy, monkeypatch, missing, level):
+    real = software.installed_version
+    monkeypatch.setattr(software, "installed_version", lambda name: None if name == missing else real(name))
     (finding,) = await run_check(subject_of(healthy), "packages")
     assert finding.level == level
 

@@ -1,7 +1,5 @@
 """Canned addresses and replies of a node."""
 
-from __future__ import annotations
-
 from gossamer.p2p.identity.keys import Identity
 
 

@@ -1,7 +1,5 @@
 """Homes that contain stopped runs, for the commands that read them."""
 
-from __future__ import annotations
-
 import msgspec
 import pytest
 import torch

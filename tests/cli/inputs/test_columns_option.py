@@ -1,7 +1,5 @@
 """The column mapping reaches the reader from every command and setting that takes data."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

@@ -1,7 +1,5 @@
 """Detecting the format of the user's data, and checking it against the run."""
 
-from __future__ import annotations
-
 import gzip
 import json
 from pathlib import Path

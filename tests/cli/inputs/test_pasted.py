@@ -1,7 +1,5 @@
 """A paste is read to its end, so that none of it is left for the shell to run."""
 
-from __future__ import annotations
-
 import os
 import pty
 import select

@@ -347,9 +347,9 @@ class TestSystemUnits:
         self, gossamer: Gossamer, systemd: Systemd, ready: Home, monkeypatch: pytest.MonkeyPatch
     ) -> None:
         nobody = pwd.getpwnam("nobody")
-        monkeypatch.setattr(Path, "stat", owned_by(ready.data_folder, 0))
+        give(monkeypatch, ready.data_folder, 0)
         assert "belongs to root" in gossamer("service", "install", "--system").err
-        monkeypatch.setattr(Path, "stat", owned_by(ready.data_folder, nobody.pw_uid))
+        give(monkeypatch, ready.data_folder, nobody.pw_uid)
         assert gossamer("service", "install", "--system").code == ExitCode.OK
         unit = directives((systemd.units / "gossamer.service").read_text())
         assert (unit["User"], unit["DynamicUser"]) == (["nobody"], [])
@@ -367,7 +367,7 @@ class TestSystemUnits:
         """Run as root or without --home, they would create a key elsewhere, or files the service cannot open."""
         nobody = pwd.getpwnam("nobody")
         home.create()
-        monkeypatch.setattr(Path, "stat", owned_by(home.data_folder, nobody.pw_uid))
+        give(monkeypatch, home.data_folder, nobody.pw_uid)
         install = ("service", "install", "--system", "--home", str(home.data_folder))
         assert re.search(
             rf"fix +sudo -u nobody \S*gossamer init --home {home.data_folder}\n", gossamer(*install).err
@@ -380,23 +380,23 @@ class TestSystemUnits:
         self, gossamer: Gossamer, systemd: Systemd, ready: Home, monkeypatch: pytest.MonkeyPatch
     ) -> None:
         nobody = pwd.getpwnam("nobody")
-        monkeypatch.setattr(Path, "stat", owned_by(ready.data_folder, nobody.pw_uid, but=ready.identity_file))
+        give(monkeypatch, ready.data_folder, nobody.pw_uid, but=ready.identity_file)
         result = gossamer("service", "install", "--system")
         assert result.code == ExitCode.FAILED
         assert f"{ready.identity_file} belongs to" in result.err
         assert f"chown -R nobody {ready.data_folder}" in result.err
 
 
-def owned_by(folder: Path, owner: int, *, but: Path | None = None) -> Any:
-    """Return a ``Path.stat`` that reports ``owner`` for everything in ``folder`` except the file ``but``."""
-    real = Path.stat
+def give(monkeypatch, folder: Path, owner: int, *, but: Path | None = None) -> None:
+    """Make ``Path`` report ``owner`` for everything in ``folder`` except the file ``but``."""
 
     def stat(self: Path, **options: bool) -> os.stat_result:
-        result = real(self, **options)
+        result = os.stat(self, **options)
         theirs = self.is_relative_to(folder) and self != but
         return os.stat_result((*result[:4], owner, *result[5:10])) if theirs else result
 
-    return stat
+    monkeypatch.setattr(Path, "stat", stat)
+    monkeypatch.setattr(Path, "lstat", lambda self: stat(self, follow_symlinks=False))
 
 
 needs_checker = pytest.mark.skipif(

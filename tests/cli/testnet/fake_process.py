@@ -1,7 +1,5 @@
 """A testnet node without a process."""
 
-from __future__ import annotations
-
 from gossamer.cli.testnet.node_process import NodeProcess
 from gossamer.node.status import NodeStatus
 

@@ -1,7 +1,5 @@
 """The supervisor's errors for misbehaving nodes, tested with fake processes in virtual time."""
 
-from __future__ import annotations
-
 import dataclasses
 from pathlib import Path
 

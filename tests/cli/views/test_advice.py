@@ -1,7 +1,5 @@
 """Commands in errors and hints are adapted so that the user can paste them."""
 
-from __future__ import annotations
-
 import importlib
 import os
 import sys

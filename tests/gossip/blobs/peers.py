@@ -1,7 +1,5 @@
 """A simulated peer that pushes and receives blobs."""
 
-from __future__ import annotations
-
 import contextlib
 import random
 

@@ -1,7 +1,5 @@
 """Coalescing consecutive chunks into one reply, over a real socket. The clock is frozen, so the link counts as fast."""
 
-from __future__ import annotations
-
 import contextlib
 import random
 from collections.abc import Awaitable, Callable

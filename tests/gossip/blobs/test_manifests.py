@@ -1,7 +1,5 @@
 """Computing a blob's content address incrementally."""
 
-from __future__ import annotations
-
 import random
 from itertools import pairwise
 

@@ -1,7 +1,5 @@
 """Pushed blobs: they are verified, bounded and stored only on demand, and they measure the sender's uplink."""
 
-from __future__ import annotations
-
 import contextlib
 import random
 from functools import partial

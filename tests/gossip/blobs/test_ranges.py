@@ -1,7 +1,5 @@
 """Fetching blobs through a relay with a data limit: bytes that have arrived are never requested again."""
 
-from __future__ import annotations
-
 import contextlib
 import random
 from collections.abc import AsyncIterator

@@ -1,7 +1,5 @@
 """The blob store returns exactly what was stored or nothing, respects its quota, and survives restarts."""
 
-from __future__ import annotations
-
 import errno
 import os
 

@@ -3,8 +3,6 @@
 Fetched bytes must always match their content address, and one honest holder must be enough.
 """
 
-from __future__ import annotations
-
 import contextlib
 import random
 from collections import Counter

@@ -1,7 +1,5 @@
 """The order and number of upload slots, on a virtual clock."""
 
-from __future__ import annotations
-
 import trio
 
 from gossamer.gossip.blobs.upload_slots import (

@@ -1,7 +1,5 @@
 """The address book: validation, dial order, backoff and persistence."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

@@ -1,7 +1,5 @@
 """Adverts: validation, eviction from the table, and exchange between nodes."""
 
-from __future__ import annotations
-
 import base64
 import random
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """The connection manager on the simulated network: finding the swarm, keeping to one run, and surviving failures."""
 
-from __future__ import annotations
-
 import contextlib
 import random
 

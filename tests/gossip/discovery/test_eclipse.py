@@ -4,8 +4,6 @@ However the attacker floods the address book and however often it dials, the nod
 connections to honest members if it knows any. Without the defence, the attack succeeds.
 """
 
-from __future__ import annotations
-
 import contextlib
 import random
 

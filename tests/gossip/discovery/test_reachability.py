@@ -1,7 +1,5 @@
 """Reachability: combining dial-back replies, and limiting which addresses a request can make a node dial."""
 
-from __future__ import annotations
-
 import contextlib
 import random
 

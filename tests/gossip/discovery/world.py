@@ -1,7 +1,5 @@
 """A simulated world of nodes that manage their connections."""
 
-from __future__ import annotations
-
 import contextlib
 import random
 

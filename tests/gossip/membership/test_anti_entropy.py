@@ -1,7 +1,5 @@
 """Anti-entropy on the simulated network: changes spread, network partitions heal, and hostile peers do no harm."""
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import random

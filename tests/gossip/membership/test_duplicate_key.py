@@ -1,7 +1,5 @@
 """Two nodes with the same key both detect it, and a single node never raises a false alarm."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Sequence
 from types import SimpleNamespace

@@ -1,7 +1,5 @@
 """Member states from the timing of heartbeats."""
 
-from __future__ import annotations
-
 import pytest
 
 from gossamer.gossip.membership.members import (

@@ -1,7 +1,5 @@
 """The register table converges in any delivery order and stores only validated registers."""
 
-from __future__ import annotations
-
 import msgspec
 import pytest
 from hypothesis import given

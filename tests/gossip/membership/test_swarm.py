@@ -1,7 +1,5 @@
 """The default behaviour of Swarm, without a connection manager."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

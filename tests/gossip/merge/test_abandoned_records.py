@@ -1,7 +1,5 @@
 """An accepted record is proposed again while it can still be decided, and abandoned after that."""
 
-from __future__ import annotations
-
 import cbor2
 import pytest
 import trio

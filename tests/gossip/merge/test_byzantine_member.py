@@ -1,7 +1,5 @@
 """With one Byzantine member, merges continue and honest members keep their reputation."""
 
-from __future__ import annotations
-
 import contextlib
 import math
 

@@ -1,7 +1,5 @@
 """A faulty member, disk or peer loses its part in a merge, but does not prevent the merge."""
 
-from __future__ import annotations
-
 import math
 from unittest.mock import AsyncMock
 

@@ -1,7 +1,5 @@
 """Whole merges in virtual time, with crashes, network partitions and late joiners. All must end on one chain."""
 
-from __future__ import annotations
-
 import random
 from collections import Counter
 

@@ -1,7 +1,5 @@
 """The lists in merge messages are bounded by the limits that ``gossamer config limits`` prints."""
 
-from __future__ import annotations
-
 import pytest
 from msgspec import inspect
 

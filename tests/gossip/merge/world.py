@@ -4,8 +4,6 @@ A member considers its connected peers alive. Once a second it connects to every
 their chain heads, in place of heartbeats.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import random

@@ -1,7 +1,5 @@
 """Generates signed probe logs, and computes which of their entries count."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass

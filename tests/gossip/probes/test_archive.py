@@ -1,7 +1,5 @@
 """The probe archive retains every own batch that a peer may have seen, and other batches on a best-effort basis."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

@@ -1,7 +1,5 @@
 """Every batch reaches every member once over the simulated network, despite disconnects, crashes and liars."""
 
-from __future__ import annotations
-
 import contextlib
 import random
 from collections.abc import AsyncIterator

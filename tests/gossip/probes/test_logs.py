@@ -1,7 +1,5 @@
 """Nodes that hold the same batches count the same ones, whatever their authors and order of arrival."""
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import random

@@ -1,7 +1,5 @@
 """The experiments reproduce the published findings at small scale, and their criteria reject other results."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping
 

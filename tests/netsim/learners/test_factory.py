@@ -1,7 +1,5 @@
 """Each machine gets its own part of a scenario's data, and all share one held-out set."""
 
-from __future__ import annotations
-
 import sys
 from typing import cast
 

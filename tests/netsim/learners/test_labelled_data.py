@@ -1,7 +1,5 @@
 """Data splits are disjoint, reproducible, and as skewed as requested."""
 
-from __future__ import annotations
-
 import random
 
 import numpy as np

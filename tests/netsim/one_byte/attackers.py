@@ -4,8 +4,6 @@ As in ``netsim.world.attackers``, a node is patched after it is built and before
 respects it follows the protocol: it probes, writes its log and applies the logs of others.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass

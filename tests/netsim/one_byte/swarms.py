@@ -1,7 +1,5 @@
 """Simulated swarms that train in one-byte mode."""
 
-from __future__ import annotations
-
 import contextlib
 import random
 from collections.abc import AsyncIterator

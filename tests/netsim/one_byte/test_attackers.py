@@ -4,8 +4,6 @@ The honest members must take all their steps, apply each other's probes, end in 
 each other. An attack that breaks a rule must be refused, counted and logged.
 """
 
-from __future__ import annotations
-
 import contextlib
 import random
 from collections import Counter

@@ -1,7 +1,5 @@
 """Restarts in one-byte mode. Whatever is left on the disk, no step is taken twice."""
 
-from __future__ import annotations
-
 import errno
 
 import pytest

@@ -1,7 +1,5 @@
 """One-byte mode in virtual time. Whatever happens to nodes and network, the survivors end with identical weights."""
 
-from __future__ import annotations
-
 import contextlib
 import random
 from collections.abc import AsyncIterator

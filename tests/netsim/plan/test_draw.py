@@ -181,7 +181,7 @@ def test_no_random_faults_in_the_liveness_phase() -> None:
 
 
 def test_random_faults_are_valid_and_varied() -> None:
-    kinds = {str(fault.__struct_config__.tag): fault for fault in get_args(Fault)}
+    kinds = {str(fault.__struct_config__.tag): fault for fault in get_args(Fault.__value__)}
     for kind, make in draw.RANDOM_FAULTS.items():
         drawn = [make(draw.generator(1, kind, number)) for number in range(50)]
         for fault in drawn:

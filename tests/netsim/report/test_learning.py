@@ -1,7 +1,5 @@
 """Tests for the accuracy, layer variance and contraction metrics."""
 
-from __future__ import annotations
-
 import math
 import statistics
 

@@ -1,7 +1,5 @@
 """Faults can pick the machines that have the most neighbours in the topology."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from functools import cache
 

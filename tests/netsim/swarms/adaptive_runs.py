@@ -1,7 +1,5 @@
 """Simulated runs with an adaptive schedule, unequal speeds and limited uplinks."""
 
-from __future__ import annotations
-
 import dataclasses
 
 import trio

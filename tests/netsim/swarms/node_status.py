@@ -1,7 +1,5 @@
 """The status of a simulated node."""
 
-from __future__ import annotations
-
 from gossamer.node.daemon.control.describe import describe
 from gossamer.node.model.requests import ModelFacts
 from gossamer.node.node import Node

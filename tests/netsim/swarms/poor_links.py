@@ -1,7 +1,5 @@
 """Simulated runs on poor links, and measures of the work that they merge."""
 
-from __future__ import annotations
-
 import dataclasses
 
 import trio

@@ -1,16 +1,14 @@
 """The mixing matrices of a topology, which predict how fast its members agree."""
 
-from __future__ import annotations
-
 import math
-from typing import Literal, TypeAlias
+from typing import Literal
 
 import numpy as np
 from numpy.typing import NDArray
 
 from gossamer.netsim.world.topology import Topology
 
-Weights: TypeAlias = Literal["metropolis", "uniform"]
+type Weights = Literal["metropolis", "uniform"]
 """A neighbour's weight is 1/(1 + d). d is the larger of the two degrees, or for ``uniform`` the member's own."""
 
 

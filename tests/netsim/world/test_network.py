@@ -1,7 +1,5 @@
 """Latency, bandwidth, network partitions and crashes in the simulated network."""
 
-from __future__ import annotations
-
 import contextlib
 import random
 from collections.abc import AsyncIterator

@@ -1,7 +1,5 @@
 """Methods and functions are replaced by reference, on one object or within one block."""
 
-from __future__ import annotations
-
 from types import ModuleType
 from unittest.mock import patch
 

@@ -1,7 +1,5 @@
 """The simulator refuses unreachable peers and impossible requests with a clear error."""
 
-from __future__ import annotations
-
 import random
 
 import msgspec

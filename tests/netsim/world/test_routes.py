@@ -1,7 +1,5 @@
 """Pairs of simulated hosts without a direct path: blocked, relayed by a member, or on a public relay."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager

@@ -1,7 +1,5 @@
 """How network partitions, power cuts and the end of a throttle affect frames queued on slow links."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Awaitable, Callable
 

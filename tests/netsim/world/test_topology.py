@@ -1,7 +1,5 @@
 """Named topologies have the right shapes and spectra, and impossible ones are rejected."""
 
-from __future__ import annotations
-
 import math
 import os
 import random

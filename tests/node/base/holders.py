@@ -1,7 +1,5 @@
 """Two hosts that exchange a base model."""
 
-from __future__ import annotations
-
 import contextlib
 import random
 from collections.abc import AsyncIterator

@@ -1,7 +1,5 @@
 """A model's license and other attachments reach members and exports, and existing runs keep their ids."""
 
-from __future__ import annotations
-
 import json
 import random
 from dataclasses import replace

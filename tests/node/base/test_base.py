@@ -3,8 +3,6 @@
 Whatever the source, the bytes must match the spec, and a joining node needs only an invite.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import shutil
 from pathlib import Path

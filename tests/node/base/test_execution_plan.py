@@ -1,7 +1,5 @@
 """A streamed plan states its cost, and a machine that cannot train is refused before the download."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

@@ -1,7 +1,5 @@
 """A model that is unnamed, incomplete or badly served is refused with a clear error."""
 
-from __future__ import annotations
-
 import contextlib
 from pathlib import Path
 from types import SimpleNamespace

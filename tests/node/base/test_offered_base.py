@@ -1,7 +1,5 @@
 """A one-byte run's base weights are accepted only if they match the spec, whatever their source."""
 
-from __future__ import annotations
-
 import contextlib
 import math
 import random

@@ -1,7 +1,5 @@
 """Runs a real node in the test's process."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from functools import partial
 

@@ -1,7 +1,5 @@
 """A new address reaches provider records and adverts without waiting for their next renewal."""
 
-from __future__ import annotations
-
 import random
 
 import trio

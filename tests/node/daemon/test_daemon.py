@@ -1,7 +1,5 @@
 """The daemon on real sockets, in this process: the externally visible effects of its settings."""
 
-from __future__ import annotations
-
 import json
 import random
 import sys

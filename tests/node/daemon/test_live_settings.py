@@ -1,7 +1,5 @@
 """Changes to config.toml apply to a running node, or are reported as awaiting a restart."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

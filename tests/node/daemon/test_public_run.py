@@ -1,7 +1,5 @@
 """Listing a run in the public DHT: publishing, republishing and name clashes."""
 
-from __future__ import annotations
-
 import contextlib
 import random
 from collections.abc import AsyncIterator

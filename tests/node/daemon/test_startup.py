@@ -1,7 +1,5 @@
 """A node that is still starting reports its progress, issues invites and can be stopped."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from functools import partial
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Building the trainer on real sockets. A run's creator supplies the model, and joining nodes need only data."""
 
-from __future__ import annotations
-
 import contextlib
 import random
 import sys

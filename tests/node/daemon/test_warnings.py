@@ -4,8 +4,6 @@ Each entry of SITUATIONS is injected into a small swarm in virtual time, except 
 sockets. The warning must name the cause and the fix. A healthy swarm must produce no warnings.
 """
 
-from __future__ import annotations
-
 import contextlib
 import math
 import random

@@ -1,7 +1,5 @@
 """A mock Hugging Face hub on loopback with a few data sets, for the real datasets and huggingface_hub libraries."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import re

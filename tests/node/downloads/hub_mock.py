@@ -1,7 +1,5 @@
 """A mock Hugging Face hub on loopback for huggingface_hub, with one model and injectable faults."""
 
-from __future__ import annotations
-
 import contextlib
 import hashlib
 import json

@@ -1,12 +1,9 @@
 """Simulated members that serve and download files."""
 
-from __future__ import annotations
-
 import contextlib
 import random
 from collections.abc import AsyncIterator, Callable
 from pathlib import Path
-from typing import TypeVar
 
 import trio
 
@@ -23,10 +20,8 @@ from tests.gossip.world import IDENTITIES, RUN
 
 SEEKER, ONE, OTHER = (identity.peer for identity in IDENTITIES[:3])
 
-T = TypeVar("T")
 
-
-async def _run_inline(function: Callable[..., T], *args: object, **_: object) -> T:
+async def _run_inline[T](function: Callable[..., T], *args: object, **_: object) -> T:
     await trio.lowlevel.checkpoint()
     return function(*args)
 

@@ -4,8 +4,6 @@ Every file must match the spec, no segment is fetched twice, and no single faili
 a joining node from getting its model.
 """
 
-from __future__ import annotations
-
 import shutil
 from collections.abc import Callable
 from pathlib import Path

@@ -3,8 +3,6 @@
 Every failure must produce a prompt error that names the cause, and no weights are downloaded for an unusable model.
 """
 
-from __future__ import annotations
-
 import re
 import shutil
 import sys

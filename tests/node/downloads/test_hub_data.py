@@ -1,7 +1,5 @@
 """Data sets by name, downloaded by the real datasets library from a mock hub on loopback."""
 
-from __future__ import annotations
-
 import shutil
 from pathlib import Path
 from types import SimpleNamespace

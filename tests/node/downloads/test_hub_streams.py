@@ -1,7 +1,5 @@
 """Members download only their own part of a large data set. The real libraries talk to a mock hub on loopback."""
 
-from __future__ import annotations
-
 import re
 from dataclasses import replace
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Downloads from the hub count towards a home's limits, whichever process makes them."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Members stay connected to a joining node for as long as its model download takes."""
 
-from __future__ import annotations
-
 import random
 
 import trio

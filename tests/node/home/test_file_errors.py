@@ -1,7 +1,5 @@
 """Files that cannot be read or written come with the right remedy."""
 
-from __future__ import annotations
-
 import errno
 import os
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The traffic count across midnight, billing days, clock changes and restarts."""
 
-from __future__ import annotations
-
 from datetime import date
 
 import pytest

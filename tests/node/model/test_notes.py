@@ -1,7 +1,5 @@
 """What a node logs at startup about its model."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

@@ -1,7 +1,5 @@
 """However probes are applied and undone, the weights equal those of the counted probes, bit for bit."""
 
-from __future__ import annotations
-
 import contextlib
 import random
 

@@ -1,7 +1,5 @@
 """A node's logs and weights stay consistent across interruptions and restarts."""
 
-from __future__ import annotations
-
 import random
 import threading
 from typing import Any

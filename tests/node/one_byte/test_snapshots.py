@@ -3,8 +3,6 @@
 One node runs with real registers, keys and blobs. The network is a dictionary, and the keeper is a fake.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from types import SimpleNamespace

@@ -1,7 +1,5 @@
 """Helpers for DHT tests: many small nodes of several runs, newcomers and hostile nodes."""
 
-from __future__ import annotations
-
 import contextlib
 import random
 from collections.abc import AsyncIterator, Callable, Sequence

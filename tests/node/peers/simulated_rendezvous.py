@@ -1,7 +1,5 @@
 """Runs a rendezvous on a simulated machine."""
 
-from __future__ import annotations
-
 import contextlib
 import random
 from collections.abc import AsyncIterator

@@ -1,7 +1,5 @@
 """The DHT on the simulated network: a newcomer finds a run from its id and the address of a node of any run."""
 
-from __future__ import annotations
-
 import contextlib
 import random
 

@@ -1,7 +1,5 @@
 """Heartbeat timing."""
 
-from __future__ import annotations
-
 import pytest
 import trio
 from trio.testing import MockClock

@@ -1,7 +1,5 @@
 """How a joining node dials an invite's addresses, and its error if none of them works."""
 
-from __future__ import annotations
-
 import itertools
 import random
 from types import SimpleNamespace

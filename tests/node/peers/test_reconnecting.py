@@ -1,7 +1,5 @@
 """Members find each other within a minute of a route returning, however long they were apart."""
 
-from __future__ import annotations
-
 import contextlib
 import random
 from collections import defaultdict

@@ -1,7 +1,5 @@
 """A rendezvous in the simulated network introduces members without being one."""
 
-from __future__ import annotations
-
 import trio
 from trio.testing import MockClock
 

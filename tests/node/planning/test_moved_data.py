@@ -1,7 +1,5 @@
 """Repeating ``run --model`` finds its run again after the data has moved."""
 
-from __future__ import annotations
-
 from gossamer.node.home.folder import Home
 from gossamer.node.planning import saved_specs
 from gossamer.node.planning.request import RunRequest

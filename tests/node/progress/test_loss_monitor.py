@@ -1,7 +1,5 @@
 """The loss monitor warns about failing runs and stays silent about healthy ones."""
 
-from __future__ import annotations
-
 import math
 import random
 from collections.abc import Iterable

@@ -67,7 +67,7 @@ def test_a_member_without_the_pairs_says_so():
 def test_the_intervals_of_pairs_hold_about_19_times_in_20(count):
     rng = random.Random(0)
     draws = [[rng.random() < 0.8 for _ in range(count)] for _ in range(2000)]
-    comparisons = list(map(PairComparison.of, draws[::2], draws[1::2]))
+    comparisons = list(map(PairComparison.of, draws[::2], draws[1::2], strict=True))
     assert 930 < sum(each.interval[0] < 0.8 < each.interval[1] for each in comparisons) < 980
     assert 930 < sum(each.verdict == "unclear" for each in comparisons) < 990
 

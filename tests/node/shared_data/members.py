@@ -1,7 +1,5 @@
 """Runs that share data, and members that obtain it."""
 
-from __future__ import annotations
-
 from gossamer.gossip.blobs.store import BlobStore
 from gossamer.node.home.config import NodeConfig
 from gossamer.node.home.config_file import LoadedConfig

@@ -1,7 +1,5 @@
 """The listing of shared data comes from a stranger, who may have written it by hand."""
 
-from __future__ import annotations
-
 import re
 
 import cbor2

@@ -1,7 +1,5 @@
 """Members obtain exactly the pinned files, from the founder, each other or the hub, and parse them identically."""
 
-from __future__ import annotations
-
 import contextlib
 import gzip
 import json

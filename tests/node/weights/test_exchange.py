@@ -1,7 +1,5 @@
 """Exchanges happen as often as the run spec says, and a new node does not refuse honest weights."""
 
-from __future__ import annotations
-
 import random
 from types import SimpleNamespace
 from typing import Any

@@ -1,7 +1,5 @@
 """How often a member can merge, and how often the swarm does."""
 
-from __future__ import annotations
-
 import pytest
 
 from gossamer.gossip.membership.messages import MERGE_INTERVAL_S_MAX

@@ -1,7 +1,5 @@
 """What a node contributes to merges and adopts from them when it restarts, is late or is left out."""
 
-from __future__ import annotations
-
 import dataclasses
 import errno
 import weakref

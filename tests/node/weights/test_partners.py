@@ -1,7 +1,5 @@
 """Partners are random. The "fast" choice prefers faster peers without excluding any."""
 
-from __future__ import annotations
-
 import random
 from collections import Counter
 from collections.abc import Collection

@@ -1,7 +1,5 @@
 """The pace of merges under the run's traffic budget, and under a member's own limits."""
 
-from __future__ import annotations
-
 import math
 
 import pytest

@@ -1,7 +1,5 @@
 """Signing, parsing and verifying adverts."""
 
-from __future__ import annotations
-
 import msgspec
 import pytest
 from hypothesis import given

@@ -1,7 +1,5 @@
 """Invites survive copying, and damaged ones get a specific error."""
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import quopri

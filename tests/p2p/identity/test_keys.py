@@ -1,7 +1,5 @@
 """The identity key file, peer ids and signatures."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import base58

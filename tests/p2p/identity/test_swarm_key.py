@@ -1,7 +1,5 @@
 """The swarm key's file format, text form and secrecy."""
 
-from __future__ import annotations
-
 import contextlib
 import stat
 from pathlib import Path

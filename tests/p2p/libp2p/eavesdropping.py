@@ -1,7 +1,5 @@
 """An echo protocol, and a proxy that records what two transports send."""
 
-from __future__ import annotations
-
 import contextlib
 
 import trio

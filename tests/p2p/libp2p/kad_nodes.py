@@ -1,7 +1,5 @@
 """Minimal ``/ipfs/kad/1.0.0`` DHT servers on loopback."""
 
-from __future__ import annotations
-
 import contextlib
 from collections import defaultdict
 from collections.abc import AsyncIterator

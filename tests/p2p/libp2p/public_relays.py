@@ -1,7 +1,5 @@
 """A stand-in for a public libp2p node on loopback: it relays with kubo's default limits and is not a Gossamer node."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import AsyncIterator, Callable
 from dataclasses import replace

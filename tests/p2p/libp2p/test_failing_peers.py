@@ -1,7 +1,5 @@
 """Peers and relays that close early or never answer cause a clear error, not a hang."""
 
-from __future__ import annotations
-
 import pytest
 import trio
 import trio.testing

@@ -1,7 +1,5 @@
 """Private swarms on real sockets: a stranger learns nothing, whatever it sends, and is disconnected in time."""
 
-from __future__ import annotations
-
 import contextlib
 import logging
 import struct

@@ -1,7 +1,5 @@
 """Circuits through public relays: kept apart from the swarm, and replaced by direct connections."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import AsyncIterator
 

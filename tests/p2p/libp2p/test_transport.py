@@ -1,7 +1,5 @@
 """Tests that need real sockets: ports, addresses, py-libp2p peers, slow handshakes and malformed input."""
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import ipaddress

@@ -1,7 +1,5 @@
 """Message framing, including truncated and malformed frames."""
 
-from __future__ import annotations
-
 import msgspec
 import pytest
 import trio

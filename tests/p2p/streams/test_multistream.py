@@ -1,7 +1,5 @@
 """Protocol negotiation: acceptance, rejection and malformed input."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import pytest

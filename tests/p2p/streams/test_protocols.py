@@ -1,7 +1,5 @@
 """How a listener handles streams of unsupported protocols, with raw frames in virtual time."""
 
-from __future__ import annotations
-
 import pytest
 import trio
 import trio.testing

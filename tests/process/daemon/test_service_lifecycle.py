@@ -81,7 +81,7 @@ async def test_hand_over_gives_bit_identical_weights(tmp_path: Path) -> None:
         with running(interrupted, "--run", spec, *listen) as process:
             await status_when(interrupted, lambda status: status.step > 10)
             assert await handed_over(interrupted, process.poll) == {"pid": process.pid, "settled": True}
-            assert process.returncode == ExitCode.HANDED_OVER
+            assert process.wait(WAIT_S_MAX) == ExitCode.HANDED_OVER
         with running(interrupted, *listen):  # Without --run, it resumes the home's last run.
             resumed = await status_when(interrupted, lambda status: status.phase != "starting")
             assert 10 < resumed.step < steps

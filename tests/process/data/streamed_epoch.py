@@ -6,8 +6,6 @@ Most of each file is a column that is not trained on, so that an epoch takes min
 for half a minute while the nodes start, and again while they train.
 """
 
-from __future__ import annotations
-
 import contextlib
 import io
 import json

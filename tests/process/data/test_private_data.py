@@ -1,7 +1,5 @@
 """Without ``--share-data``, a node's data never leaves it."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -3,7 +3,6 @@
 import json
 import random
 import shutil
-import subprocess
 import tomllib
 from pathlib import Path
 
@@ -16,6 +15,7 @@ import yaml
 from tests.process.readme_steps import logged, member, output, write_chats
 from tests.process.swarm import WAIT_S_MAX, merged_together, until
 from tests.training.publish import gguf_models
+from tests.training.publish.llama_answers import llama_answer
 
 pytestmark = [pytest.mark.system, pytest.mark.timeout(1200)]
 
@@ -63,13 +63,6 @@ def front_matter(card):
     return yaml.safe_load(card.split("---\n")[1])
 
 
-def llama_cpp(*options):
-    usual = "-m welsh.gguf -n 16 --ignore-eos --temp 0 --no-display-prompt --threads 1 --device none -c 256"
-    command = ["llama-completion", "-p", "ci cath", *usual.split(), *options]
-    done = subprocess.run(command, capture_output=True, timeout=120, stdin=subprocess.DEVNULL, check=True)
-    return done.stdout.decode(errors="replace")
-
-
 def test_a_stopped_home_gives_the_samples_of_its_node(samples):
     assert samples["base"] != samples["merged"]
     assert {which: output(*SAMPLE, which)["text"] for which in samples} == samples
@@ -84,8 +77,8 @@ def test_the_friend_exports_a_model_in_4_bits_that_answers_in_llama_cpp():
     reader = gguf.GGUFReader("welsh.gguf")
     assert front_matter(card)["language"] == reader.get_field("general.languages").contents() == ["cy"]
     assert reader.get_field("general.file_type").contents() == gguf.LlamaFileType.MOSTLY_Q4_K_M
-    assert llama_cpp("--jinja", "-cnv", "--single-turn").strip()
-    text = llama_cpp("-no-cnv")
+    assert llama_answer("welsh.gguf", "ci cath", 16, "--ignore-eos").strip()
+    text = llama_answer("welsh.gguf", "ci cath", 16, "--ignore-eos", is_chat=False)
     assert 2 * sum(letter in " \n".join(WORDS) for letter in text) > len(text)
 
 

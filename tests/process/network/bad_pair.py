@@ -5,8 +5,6 @@
 The command merges 10 MB at a time, and needs a few minutes and about 6 GB of memory.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import tempfile

@@ -1,7 +1,5 @@
 """Run our own relay with js-libp2p's default limits. Prints its address and serves until it is killed."""
 
-from __future__ import annotations
-
 import trio
 
 from gossamer.common.limits import Limits

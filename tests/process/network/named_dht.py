@@ -3,8 +3,6 @@
 It replaces /etc/resolv.conf, so it needs mount and network namespaces of its own. The argument is an empty folder.
 """
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -3,8 +3,6 @@
 Namespaces need root on Linux. Tests are skipped if they are unavailable.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import subprocess

@@ -5,8 +5,6 @@
 Needs root on Linux, and nft. Prints one line per attempt, and exits with 1 if fewer than 80% succeed.
 """
 
-from __future__ import annotations
-
 import contextlib
 import sys
 import tempfile

@@ -5,8 +5,6 @@
 Needs npm to install js-libp2p on first use. Prints the traffic, and exits with 1 if the nodes do not merge.
 """
 
-from __future__ import annotations
-
 import contextlib
 import subprocess
 import sys
@@ -16,7 +14,7 @@ from pathlib import Path
 
 import trio
 
-from benchmarks.network.js_nodes import FOLDER, NODE, install
+from benchmarks.network.js_nodes import FOLDER, install
 from gossamer.node.status import NodeStatus
 from tests.process.single_node import SingleNode
 from tests.process.swarm import SPEC, merged_together, until
@@ -59,7 +57,7 @@ def main(merges: int) -> int:
     install()
     with (
         tempfile.TemporaryDirectory(prefix="gossamer-relayed-") as folder,
-        relay([NODE, "relay.mjs"], FOLDER) as address,
+        relay(["node", "relay.mjs"], FOLDER) as address,
     ):
         try:
             statuses = trio.run(

@@ -1,7 +1,5 @@
 """A real node joins by run id through the DHT, knowing only the address of a node in another run."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """Two nodes behind NAT connect directly. ``tests.process.network.punching`` repeats this many times."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

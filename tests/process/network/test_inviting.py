@@ -3,8 +3,6 @@
 The fast cases use rendezvous nodes, which connect like trainers but do not load torch.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import sys

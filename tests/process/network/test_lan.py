@@ -1,7 +1,5 @@
 """LAN discovery between real processes in network namespaces, including forged announcements."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import time

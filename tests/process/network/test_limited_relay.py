@@ -1,13 +1,11 @@
 """A merge completes through a relay that cuts every connection after 128 KiB."""
 
-from __future__ import annotations
-
 import sys
 from pathlib import Path
 
 import pytest
 
-from benchmarks.network.js_nodes import FOLDER, NODE
+from benchmarks.network.js_nodes import FOLDER, LIBRARY
 from tests.process.network.relayed import merge_through, relay
 from tests.process.swarm import WAIT_S_MAX
 
@@ -23,11 +21,11 @@ OURS = sys.executable, "-m", "tests.process.network.limited_relay"
     [
         pytest.param(OURS, ROOT, id="ours"),
         pytest.param(
-            (NODE, "relay.mjs"),
+            ("node", "relay.mjs"),
             FOLDER,
             id="js-libp2p",
             marks=pytest.mark.skipif(
-                not NODE.exists(), reason=f"js-libp2p is not installed: npm install --prefix {FOLDER}"
+                not LIBRARY.exists(), reason=f"js-libp2p is not installed: npm install --prefix {FOLDER}"
             ),
         ),
     ],

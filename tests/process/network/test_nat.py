@@ -1,7 +1,5 @@
 """Hosts in several subnets, two of them behind NAT: the swarm forms, merges, outlives its bootstrap and grows."""
 
-from __future__ import annotations
-
 import contextlib
 from pathlib import Path
 

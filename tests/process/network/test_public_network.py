@@ -4,8 +4,6 @@ The DHT runs in this process on loopback. ``python -m benchmarks.network.public_
 js-libp2p.
 """
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

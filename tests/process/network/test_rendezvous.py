@@ -1,7 +1,5 @@
 """A rendezvous process introduces trainers to each other, is not a member, and is not needed afterwards."""
 
-from __future__ import annotations
-
 import json
 import sys
 from pathlib import Path

@@ -1,7 +1,5 @@
 """A founder governs a public run whose volunteers only ever type ``join``. The DHT runs in this process on loopback."""
 
-from __future__ import annotations
-
 import json
 import re
 from pathlib import Path

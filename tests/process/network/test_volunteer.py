@@ -3,8 +3,6 @@
 It needs root for network namespaces, and kubo's program ``ipfs`` on the PATH.
 """
 
-from __future__ import annotations
-
 import json
 import re
 import shutil

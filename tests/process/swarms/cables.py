@@ -5,8 +5,6 @@ stay open, so peers notice only the missing heartbeats. The dialling process of 
 its ports. If that fails, the connection is dropped, because it might otherwise bypass a cut.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager

@@ -1,7 +1,5 @@
 """Watches a real node's dashboard in a real browser. Run with ``-s`` to see the delays."""
 
-from __future__ import annotations
-
 import re
 import threading
 import time

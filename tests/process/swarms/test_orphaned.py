@@ -1,7 +1,5 @@
 """Volunteers finish a run for strangers without its founder. They join by invite, so nothing is announced."""
 
-from __future__ import annotations
-
 import json
 from contextlib import ExitStack
 from pathlib import Path

@@ -1,7 +1,5 @@
 """A private swarm admits invited nodes, explains the rejection to others, and never logs its key."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from pathlib import Path
 

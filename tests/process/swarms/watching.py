@@ -1,7 +1,5 @@
 """Clients of a real node: ``gossamer top``, and slow readers of its metrics."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from collections.abc import AsyncIterator

@@ -7,8 +7,6 @@ peers. The caller keeps the new residual if the message arrived, and the old one
 ``training.outer.partition_sums`` does the same in place.
 """
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from torch import Tensor

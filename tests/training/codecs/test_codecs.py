@@ -1,7 +1,5 @@
 """Every codec meets its error bound for any values and rejects invalid bytes."""
 
-from __future__ import annotations
-
 import math
 import struct
 

@@ -1,7 +1,5 @@
 """Error feedback loses nothing, and lets top-k descent converge."""
 
-from __future__ import annotations
-
 import pytest
 import torch
 from torch import Tensor

@@ -1,7 +1,5 @@
 """Encoding and decoding block by block gives the same result as doing it all at once."""
 
-from __future__ import annotations
-
 import pytest
 import torch
 

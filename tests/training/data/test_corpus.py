@@ -1,7 +1,5 @@
 """A corpus depends only on its text, batches are deterministic, and unusable text raises a helpful error."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

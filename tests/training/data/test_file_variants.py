@@ -1,7 +1,5 @@
 """An Alpaca file, a ShareGPT file and a spreadsheet give the same tokens however they are saved, or say why not."""
 
-from __future__ import annotations
-
 import csv
 import io
 import json

@@ -1,7 +1,5 @@
 """About a tenth of the bytes is held out, and members hold out the same documents."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

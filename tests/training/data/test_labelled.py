@@ -1,7 +1,5 @@
 """Labelled data are loaded deterministically, split without overlap, and rejected with helpful errors."""
 
-from __future__ import annotations
-
 import io
 import random
 import zipfile

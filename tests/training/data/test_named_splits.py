@@ -1,7 +1,5 @@
 """Splits, repeats and saved data sets: what is learned, what is held out, and what the user is told."""
 
-from __future__ import annotations
-
 import json
 
 import pyarrow

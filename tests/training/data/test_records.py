@@ -1,7 +1,5 @@
 """Every field of a record is used or reported, in all the usual formats."""
 
-from __future__ import annotations
-
 import csv
 import json
 

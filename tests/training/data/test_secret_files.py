@@ -1,7 +1,5 @@
 """Secrets, and what git ignores, are not training data."""
 
-from __future__ import annotations
-
 import json
 import os
 import random

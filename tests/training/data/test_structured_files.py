@@ -1,7 +1,5 @@
 """Every file format yields the same documents, and errors name the file and line."""
 
-from __future__ import annotations
-
 import csv
 import gzip
 import json

@@ -1,7 +1,5 @@
 """Text is read identically in every encoding. Binary files and node homes are skipped."""
 
-from __future__ import annotations
-
 import gzip
 import os
 import random

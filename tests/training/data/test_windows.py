@@ -1,7 +1,5 @@
 """Asynchronous copies to a device never read host memory that has been freed."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

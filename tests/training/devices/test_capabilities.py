@@ -1,7 +1,5 @@
 """Free memory respects cgroup limits, and bf16 support is read from the CPU flags."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from types import SimpleNamespace
 

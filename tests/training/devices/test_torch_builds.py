@@ -11,24 +11,24 @@ from gossamer.training.devices import torch_builds
 from tests.training.devices import gpus
 from tests.training.devices.gpus import fake_machine
 
-PLAIN = "torch==2.13.0\n"
-CU126 = "torch==2.13.0+cu126 --index-url https://download.pytorch.org/whl/cu126\n"
-ROCM = "torch==2.13.0+rocm7.2 --index-url https://download.pytorch.org/whl/rocm7.2\n"
+PLAIN = "torch==2.16.0\n"
+CU126 = "torch==2.14.1+cu126 --index-url https://download.pytorch.org/whl/cu126\n"
+ROCM = "torch==2.14.1+rocm7.2 --index-url https://download.pytorch.org/whl/rocm7.2\n"
 
 
 @pytest.mark.parametrize(
     ("machine", "build", "arguments"),
     [
         ({}, None, PLAIN),
-        ({"nvidia_smi": gpus.RTX_6000_DRIVER_580}, "cu130", PLAIN),
-        ({"nvidia_smi": gpus.RTX_2080_DRIVER_580}, "cu130", PLAIN),
-        ({"nvidia_smi": gpus.RTX_5060_UNDER_WSL}, "cu130", PLAIN),
+        ({"nvidia_smi": gpus.RTX_6000_DRIVER_580}, "cu132", PLAIN),
+        ({"nvidia_smi": gpus.RTX_2080_DRIVER_580}, "cu132", PLAIN),
+        ({"nvidia_smi": gpus.RTX_5060_UNDER_WSL}, "cu132", PLAIN),
         ({"nvidia_smi": gpus.RTX_4090_DRIVER_570}, "cu126", CU126),
         ({"nvidia_smi": gpus.RTX_2080_DRIVER_525}, "cu126", CU126),
         ({"nvidia_smi": gpus.GTX_1080_DRIVER_580}, "cu126", CU126),
         ({"nvidia_smi": gpus.TITAN_V_AND_RTX_5880}, "cu126", CU126),
         ({"nvidia_smi": f"{gpus.RTX_6000_DRIVER_580}\n{gpus.GTX_1080_DRIVER_580}"}, "cu126", CU126),
-        ({"nvidia_smi": f"{gpus.GTX_1080_DRIVER_580}\n{gpus.RTX_5060_UNDER_WSL}"}, "cu130", PLAIN),
+        ({"nvidia_smi": f"{gpus.GTX_1080_DRIVER_580}\n{gpus.RTX_5060_UNDER_WSL}"}, "cu132", PLAIN),
         ({"nvidia_smi": gpus.RTX_5090_DRIVER_570}, None, PLAIN),
         ({"nvidia_smi": gpus.RTX_2080_DRIVER_515}, None, PLAIN),
         ({"nvidia_smi": gpus.RTX_2080_DRIVER_470}, None, PLAIN),
@@ -37,7 +37,7 @@ ROCM = "torch==2.13.0+rocm7.2 --index-url https://download.pytorch.org/whl/rocm7
         ({"gfx": [110000], "pci": [gpus.AMD]}, "rocm7.2", ROCM),
         ({"gfx": [90010], "pci": [gpus.AMD]}, "rocm7.2", ROCM),
         ({"gfx": [90012], "pci": [gpus.AMD]}, None, PLAIN),
-        ({"gfx": [110000], "nvidia_smi": gpus.RTX_6000_DRIVER_580}, "cu130", PLAIN),
+        ({"gfx": [110000], "nvidia_smi": gpus.RTX_6000_DRIVER_580}, "cu132", PLAIN),
         ({"pci": [gpus.INTEL]}, None, PLAIN),
     ],
 )
@@ -58,7 +58,7 @@ def test_it_runs_before_any_package_is_installed(tmp_path, monkeypatch):
 
 def test_the_version_is_the_tested_one():
     constraints = Path(__file__).parents[3] / "constraints.txt"
-    assert f"\ntorch=={torch_builds.TORCH};" in constraints.read_text()
+    assert f"\ntorch=={torch_builds.TORCH}\n" in constraints.read_text()
 
 
 def test_an_nvidia_smi_that_hangs_counts_as_no_driver(tmp_path, monkeypatch):
@@ -83,5 +83,5 @@ def test_damaged_output_never_raises():
         assert torch_builds.choose_build(torch_builds.parse_nvidia_smi("".join(text))) in (
             None,
             "cu126",
-            "cu130",
+            "cu132",
         )

@@ -1,7 +1,5 @@
 """An optimizer that is bound to a small model, and gradients for it."""
 
-from __future__ import annotations
-
 import torch
 from torch import Tensor
 

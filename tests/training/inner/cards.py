@@ -1,7 +1,5 @@
 """Graphics cards of a given size, for memory plans."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from gossamer.training.devices.capabilities import DeviceCapabilities

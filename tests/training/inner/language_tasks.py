@@ -1,7 +1,5 @@
 """Small language tasks and chats to train them on."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

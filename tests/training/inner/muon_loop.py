@@ -1,7 +1,5 @@
 """A plain pretraining loop with transformers, ``torch.optim.Muon`` and AdamW, configured like a run spec."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

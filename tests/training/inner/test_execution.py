@@ -1,7 +1,5 @@
 """Micro-batching and activation checkpointing do not change the result of training."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import replace
 

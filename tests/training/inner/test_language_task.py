@@ -1,7 +1,5 @@
 """Hugging Face tasks: tokenization, packing, held-out data, and end-to-end training in each mode."""
 
-from __future__ import annotations
-
 import random
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Lazy point-in-time copies, and reuse of pooled memory."""
 
-from __future__ import annotations
-
 import gc
 import threading
 
@@ -43,7 +41,7 @@ def test_concurrent_finish_returns_only_when_complete() -> None:
 
     def finish() -> None:
         copy.finish()
-        complete.append(all(map(torch.equal, destination, values)))
+        complete.append(all(map(torch.equal, destination, values, strict=True)))
 
     threads = [threading.Thread(target=finish) for _ in range(8)]
     for thread in threads:

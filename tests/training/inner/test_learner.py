@@ -1,7 +1,5 @@
 """Values given to a learner are of the right length and finite."""
 
-from __future__ import annotations
-
 import math
 
 import pytest

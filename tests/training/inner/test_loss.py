@@ -1,7 +1,5 @@
 """The loss in chunks equals the ordinary loss, and never holds all logits."""
 
-from __future__ import annotations
-
 import pytest
 import torch
 import transformers

@@ -1,7 +1,5 @@
 """Estimates are never below the traced peak. ``benchmarks.memory.estimates`` traces whole models."""
 
-from __future__ import annotations
-
 import dataclasses
 
 import pytest

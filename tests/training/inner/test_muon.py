@@ -1,7 +1,5 @@
 """Muon orthogonalizes steps of any shape and matches torch's implementation."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import msgspec

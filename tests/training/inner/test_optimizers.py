@@ -1,7 +1,5 @@
 """The flat-vector optimizers match torch's, and the learning rate follows its schedule."""
 
-from __future__ import annotations
-
 import math
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Memory plans fit the device, and a model that cannot fit is rejected with a remedy."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from functools import cache
 

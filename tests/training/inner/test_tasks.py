@@ -1,7 +1,5 @@
 """Tasks are built from a spec's model and data, and their held-out data are limited in bytes."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import numpy as np

@@ -1,7 +1,5 @@
 """The trainer learns, resumes bit for bit, keeps its weights finite and rejects invalid checkpoints."""
 
-from __future__ import annotations
-
 import json
 import math
 from collections.abc import Callable

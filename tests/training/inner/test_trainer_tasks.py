@@ -1,7 +1,5 @@
 """The trainer handles gradient accumulation, loss masks, and frozen and tied parameters."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from typing import NamedTuple
 

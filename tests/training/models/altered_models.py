@@ -1,7 +1,5 @@
 """Models whose weights are altered without training."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import torch

@@ -1,7 +1,5 @@
 """Reading quantized checkpoints, loading weights, and writing the checkpoint of a tuned model."""
 
-from __future__ import annotations
-
 import json
 import os
 from pathlib import Path

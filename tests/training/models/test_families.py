@@ -1,7 +1,5 @@
 """Every model family in docs/MODELS.md goes through inspection, training, the packing probe and both exports."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Loading Hugging Face models from a directory: outputs match transformers, and unusable models are rejected."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

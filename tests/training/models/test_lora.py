@@ -1,7 +1,5 @@
 """LoRA adapters: target layers, initialization and parameter counts."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

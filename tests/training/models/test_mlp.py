@@ -1,7 +1,5 @@
 """The MLP follows its spec, is initialized deterministically, and is fragmented by whole layers."""
 
-from __future__ import annotations
-
 import math
 
 import pytest

@@ -1,7 +1,5 @@
 """Packed documents do not attend to each other, in any supported architecture."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

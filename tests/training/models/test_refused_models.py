@@ -1,7 +1,5 @@
 """Error messages for uncommon kinds of damage to models and data."""
 
-from __future__ import annotations
-
 import gzip
 import json
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Tiny one-byte runs with adapters, for tests."""
 
-from __future__ import annotations
-
 import json
 import random
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """One-byte learners that classify digits."""
 
-from __future__ import annotations
-
 import torch
 
 from gossamer.netsim.learners.labelled_data import digits

@@ -4,8 +4,6 @@ Directions, encoding, state and checkpoints are the real ones (``training.one_by
 mean the same as in production.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import numpy as np

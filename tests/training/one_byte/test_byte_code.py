@@ -1,7 +1,5 @@
 """The probe byte: its encoding, its rounding error and the parameter change it causes."""
 
-from __future__ import annotations
-
 import math
 
 import pytest

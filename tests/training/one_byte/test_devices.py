@@ -1,7 +1,5 @@
 """Known-answer tests of one-byte mode on every available device, so that all machines agree."""
 
-from __future__ import annotations
-
 import pytest
 import torch
 

@@ -1,7 +1,5 @@
 """The direction generator: known answers, random access and statistical quality."""
 
-from __future__ import annotations
-
 import math
 
 import pytest

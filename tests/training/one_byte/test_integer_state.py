@@ -1,7 +1,5 @@
 """The integer state depends only on the set of applied moves."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Sequence
 

@@ -1,7 +1,5 @@
 """One-byte training matches float training, is bit-identical across nodes, and leaves frozen weights alone."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable, Sequence
 from functools import cache

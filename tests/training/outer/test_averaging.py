@@ -1,7 +1,5 @@
 """The average matches rational arithmetic within rounding, and is deterministic."""
 
-from __future__ import annotations
-
 import struct
 from fractions import Fraction
 

@@ -6,8 +6,6 @@
 from a common initialisation it changes nothing (Tian, Al-Ars, Kitsak, Hofstee, arXiv 2404.04616).
 """
 
-from __future__ import annotations
-
 import itertools
 import math
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Properties of the mixing rules, and the checks on weights that peers send."""
 
-from __future__ import annotations
-
 import itertools
 import math
 

@@ -1,7 +1,5 @@
 """The outer optimizers match their papers, torch, and the predicted stability limits."""
 
-from __future__ import annotations
-
 import pytest
 import torch
 from hypothesis import given

@@ -1,7 +1,5 @@
 """Outlier detection excludes hostile values and keeps honest ones."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import pytest
@@ -125,7 +123,7 @@ def test_contributions_are_not_modified() -> None:
     contributions = honest(5, 0.5)
     before = [values.clone() for values in contributions]
     outliers_of(contributions, [1, 2, 3, 4, 5])
-    assert all(map(torch.equal, contributions, before))
+    assert all(map(torch.equal, contributions, before, strict=True))
     assert 0 < AGREEMENT_MIN < 1
 
 

@@ -1,7 +1,5 @@
 """Block-wise validation and averaging of a partition match the whole-vector result."""
 
-from __future__ import annotations
-
 from unittest.mock import Mock
 
 import pytest

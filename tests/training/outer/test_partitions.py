@@ -1,7 +1,5 @@
 """Partitions tile the model, have similar sizes, and know which tensors they contain."""
 
-from __future__ import annotations
-
 import pytest
 import torch
 from hypothesis import given

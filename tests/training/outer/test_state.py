@@ -1,7 +1,5 @@
 """The outer state is deterministic, and error feedback recovers all compression error."""
 
-from __future__ import annotations
-
 import pytest
 import torch
 from hypothesis import given

@@ -1,7 +1,5 @@
 """The inner rate and the outer momentum follow the contributors and the interval between merges."""
 
-from __future__ import annotations
-
 import pytest
 
 from gossamer.training.outer.swarm_scaling import (

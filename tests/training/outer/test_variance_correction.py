@@ -1,7 +1,5 @@
 """Variance correction restores the length of each tensor of an averaged pseudo-gradient."""
 
-from __future__ import annotations
-
 import pytest
 import torch
 

@@ -1,7 +1,5 @@
 """A sample model card."""
 
-from __future__ import annotations
-
 from gossamer.training.publish.model_card import ModelCard
 
 CARD = ModelCard(

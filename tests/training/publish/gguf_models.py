@@ -1,7 +1,5 @@
 """Tiny models of every architecture and tokenizer that GGUF exports support, and a way to export them."""
 
-from __future__ import annotations
-
 import functools
 import json
 from pathlib import Path

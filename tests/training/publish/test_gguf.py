@@ -1,7 +1,5 @@
 """GGUF exports, read back without llama.cpp. test_llama_cpp.py compares their tokens and logits."""
 
-from __future__ import annotations
-
 import fcntl
 import json
 import random

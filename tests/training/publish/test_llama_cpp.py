@@ -3,8 +3,6 @@
 These tests need the programs llama-debug, llama-tokenize and llama-completion on PATH.
 """
 
-from __future__ import annotations
-
 import json
 import shutil
 import subprocess

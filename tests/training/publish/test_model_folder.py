@@ -1,7 +1,5 @@
 """Exported directories load in transformers and peft and behave like the trained model."""
 
-from __future__ import annotations
-
 import json
 import shutil
 from pathlib import Path

@@ -3,8 +3,6 @@
 These tests need the program ollama on PATH. They start their own server on loopback.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

@@ -1,7 +1,5 @@
 """The model card covers every run with differential privacy behind the exported weights."""
 
-from __future__ import annotations
-
 import dataclasses
 
 import pytest

@@ -1,7 +1,5 @@
 """A task with trained weights to export."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import torch

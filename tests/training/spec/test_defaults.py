@@ -1,7 +1,5 @@
 """The generated run specs are valid, both for training from scratch and for fine-tuning."""
 
-from __future__ import annotations
-
 from typing import Literal
 
 import pytest

@@ -1,7 +1,5 @@
 """Incompatible run-spec sections are rejected with an error that says what to change."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """Run specs round-trip through TOML and CBOR, hash to a stable id, and fail with helpful errors."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import msgspec

@@ -1,7 +1,5 @@
 """Schedule phases, presets and merge points."""
 
-from __future__ import annotations
-
 from itertools import pairwise
 
 import pytest

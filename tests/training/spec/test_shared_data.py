@@ -1,7 +1,5 @@
 """The ``[data.shared]`` section, which arrives from strangers."""
 
-from __future__ import annotations
-
 import pytest
 
 from gossamer.node.data_text import data_text

@@ -1,7 +1,5 @@
 """Documents are tokenized once, cached, and each seen once per epoch."""
 
-from __future__ import annotations
-
 import gc
 import json
 import os

@@ -1,7 +1,5 @@
 """Packing fills sequences tightly and cuts only documents that are longer than a sequence."""
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 from hypothesis import given

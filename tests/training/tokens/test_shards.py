@@ -1,7 +1,5 @@
 """Large data is read in shards: once per epoch, well mixed, as it is needed, and across kills and changes."""
 
-from __future__ import annotations
-
 import io
 import os
 import random

@@ -1,7 +1,5 @@
 """Loss masks for every kind of chat template, and the handling of bad templates."""
 
-from __future__ import annotations
-
 import contextlib
 import copy
 import dataclasses

@@ -15,7 +15,7 @@ from gossamer.cli.checks import software
 from gossamer.cli.checks.registry import CHECKS
 from gossamer.common.errors import IdentityError, PortInUse
 from gossamer.common.private_file import create_private, read_private
-from gossamer.common.system import files, processes, shell, sockets, upnp_library
+from gossamer.common.system import files, processes, shell, sockets
 from gossamer.common.system.terminal import is_terminal
 from gossamer.node.daemon.process.keep_awake import system_lock
 from gossamer.node.downloads.files import _write_at
@@ -99,14 +99,6 @@ async def test_unread_bytes_are_counted() -> None:
 def test_the_gateway_is_an_address_or_absent() -> None:
     gateway = sockets.windows_gateway()
     assert gateway is None or socket.inet_aton(gateway) != bytes(4)
-
-
-def test_loading_the_upnp_library_does_not_end_the_process() -> None:
-    try:
-        outcome = upnp_library.load().UPnP.__name__
-    except ImportError as error:
-        outcome = str(error)
-    assert outcome in ("UPnP", "miniupnpc does not load on this machine")
 
 
 def test_a_process_dies_with_the_parent_that_it_watches() -> None:

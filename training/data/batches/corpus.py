@@ -6,14 +6,12 @@ same text gives the same corpus regardless of paths. A unit is held out if its h
 is, the unit with the lowest hash is held out.
 """
 
-from __future__ import annotations
-
 import os
 import sysconfig
 from collections.abc import Iterator
 from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import Any, Literal, TypeAlias
+from typing import Any, Literal
 
 import numpy as np
 from blake3 import blake3
@@ -42,7 +40,7 @@ _STDLIB_EXCLUDED = {"site-packages", "dist-packages", "test", "tests", "idle_tes
 
 Bytes = NDArray[np.uint8]
 
-Symbols: TypeAlias = NDArray[np.integer[Any]]
+type Symbols = NDArray[np.integer[Any]]
 """Text as model input: bytes or token ids."""
 
 

@@ -6,8 +6,6 @@ so their order in the file does not matter and any contiguous range is a fair sa
 trained on and held out.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, replace
 from pathlib import Path
 

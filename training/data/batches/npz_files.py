@@ -6,8 +6,6 @@ of common data sets are accepted. Anything ambiguous is rejected, because member
 differently would learn different things. Every conversion is reported.
 """
 
-from __future__ import annotations
-
 import contextlib
 import glob
 import math
@@ -17,7 +15,7 @@ import zlib
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from pathlib import Path
-from typing import NamedTuple, TypeAlias
+from typing import Any, NamedTuple
 
 import numpy as np
 from numpy.typing import NDArray
@@ -34,10 +32,10 @@ PIXEL_MAX = 255
 LARGE = 30.0
 """Features above this magnitude were probably not normalized."""
 
-Floats: TypeAlias = NDArray[np.float32]
-Labels: TypeAlias = NDArray[np.int64]
-Array: TypeAlias = NDArray[np.generic]
-Rows: TypeAlias = slice | NDArray[np.intp] | NDArray[np.bool_]
+type Floats = NDArray[np.float32]
+type Labels = NDArray[np.int64]
+type Array = NDArray[np.generic]
+type Rows = slice | NDArray[np.intp] | NDArray[np.bool_]
 
 _PARTS = (("x", "y"), ("x_test", "y_test"))
 """The documented names of the training arrays and of the held-out arrays."""
@@ -308,7 +306,8 @@ def _labels(name: str, y: Array, classes: int) -> Array:
         return y.astype(np.int64)
     if y.ndim != 1 or y.dtype.kind not in "iufb":
         raise _Unusable(f"{name} is {y.dtype} {y.shape}, expected integers (n,)", _NUMBERING_FIX)
-    invalid = np.flatnonzero(~np.isfinite(y) | (y != np.trunc(y)))
+    numbers: NDArray[Any] = y
+    invalid = np.flatnonzero(~np.isfinite(numbers) | (numbers != np.trunc(numbers)))
     if len(invalid):
         raise _Unusable(
             f"{name} has {y[invalid[0]]} in row {invalid[0]}, which is not a class number", _NUMBERING_FIX

@@ -1,14 +1,12 @@
 """The batch type, and tensor helpers for next-symbol prediction, where a symbol is a byte or a token."""
 
-from __future__ import annotations
-
-from typing import Any, TypeAlias
+from typing import Any
 
 import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
-Batch: TypeAlias = tuple[Any, Tensor]
+type Batch = tuple[Any, Tensor]
 """The model's single input argument for n rows, and int64 targets (n, ...). The logits are (n, ..., classes)."""
 
 IGNORE_INDEX = -100

@@ -1,7 +1,5 @@
 """Finds which of many sentences occur in a text, in time that hardly depends on their number."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Iterator
 
 import numpy as np

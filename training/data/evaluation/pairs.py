@@ -1,14 +1,12 @@
 """Reads a table of sentence pairs, each with a right sentence and a wrong variant of it."""
 
-from __future__ import annotations
-
 import csv
 import io
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import ExitStack, suppress
 from itertools import islice
 from pathlib import Path
-from typing import NamedTuple, TypeAlias
+from typing import NamedTuple
 
 import msgspec
 
@@ -21,7 +19,7 @@ from gossamer.training.data.parsing.record_tally import NoExamples
 from gossamer.training.data.parsing.structured_files import format_of, open_columnar
 from gossamer.training.data.read_report import ReadReport, printable_name
 
-Pair: TypeAlias = tuple[str, str]
+type Pair = tuple[str, str]
 """The right sentence, then the wrong one."""
 
 RIGHT_NAMES = ("right", "correct", "good", "grammatical", "sen", "sentence_good", "good_sentence", "sentence")
@@ -32,7 +30,7 @@ PAIRS_MAX, SENTENCE_BYTES_MAX = 100_000, 16 << 20
 FILE_CHARACTERS_MAX = 256 << 20
 TABLE_FIX = "use a .tsv or .csv file with the columns right and wrong, and one pair in each row"
 
-_Rows: TypeAlias = Iterable[Sequence[object]]
+type _Rows = Iterable[Sequence[object]]
 
 
 class PairTable(NamedTuple):

@@ -1,7 +1,5 @@
 """Chooses the documents on which models are scored. The choice depends only on the data, and not on any model."""
 
-from __future__ import annotations
-
 import heapq
 from collections.abc import Iterable, Iterator, Sequence
 from itertools import islice

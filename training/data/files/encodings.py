@@ -1,7 +1,5 @@
 """Decompresses files, recognizes binary ones, and checks that the others decode."""
 
-from __future__ import annotations
-
 import codecs
 import gzip
 import io

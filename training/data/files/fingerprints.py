@@ -1,7 +1,5 @@
 """Recognizes files by their content, in a time that does not grow with their size."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from contextlib import suppress
 

@@ -1,7 +1,5 @@
 """Lists the files of a data folder, without secrets, hidden files, what git ignores and a node's own files."""
 
-from __future__ import annotations
-
 import os
 import stat
 from collections.abc import Iterator

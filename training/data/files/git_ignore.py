@@ -1,7 +1,5 @@
 """Decides what git ignores, from the files of rules that apply to a folder. It needs no git."""
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import Callable, Iterator
@@ -38,7 +36,7 @@ class _Rule(NamedTuple):
             whole = GitIgnoreBasicPattern(pattern)
             parts = pattern.removeprefix("!").split("/")
             name = GitIgnoreBasicPattern("/" + parts[-1]).regex
-        except (ValueError, re.error):  # Git skips such lines too.
+        except ValueError, re.error:  # Git skips such lines too.
             return None
         if not (whole.regex and name):
             return None
@@ -139,5 +137,5 @@ def _read(path: Path) -> str:
             why="it says which files are not data",
             fix=error.fix(path),
         ) from error
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return ""

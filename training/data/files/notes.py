@@ -1,10 +1,7 @@
 """Small files with a checksum, in which a trainer notes facts about its data."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from pathlib import Path
-from typing import TypeVar
 
 import msgspec
 from blake3 import blake3
@@ -13,15 +10,13 @@ from gossamer.common.private_file import write_atomically
 from gossamer.training.data.documents import DataError
 from gossamer.training.data.read_report import printable_name
 
-T = TypeVar("T")
-
 
 def encode_note(value: object) -> bytes:
     data = msgspec.msgpack.encode(value)
     return blake3(data).digest() + data
 
 
-def read_note(path: Path, kind: type[T]) -> T | None:
+def read_note[T](path: Path, kind: type[T]) -> T | None:
     """Return None if the file is missing or damaged."""
     with suppress(OSError, msgspec.DecodeError):
         data = path.read_bytes()

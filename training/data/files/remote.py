@@ -1,19 +1,15 @@
 """Data files that stay on a server and are read in ranges. The node supplies the function that downloads them."""
 
-from __future__ import annotations
-
 import io
 from collections.abc import Callable, Sequence
 from functools import partial
 from time import sleep
-from typing import BinaryIO, Literal, NamedTuple, TypeVar, cast
+from typing import BinaryIO, Literal, NamedTuple, cast
 
 import msgspec
 
 from gossamer.training.data.documents import DataError
 from gossamer.training.data.read_report import log
-
-T = TypeVar("T")
 
 RETRY_PAUSES_S = (1, 5, 15, 30, *[60] * 360)
 """A node waits out an outage of about six hours."""
@@ -30,7 +26,7 @@ class DataWithheld(DataError):
     """The user's traffic limit allows no download until it renews or is raised."""
 
 
-def with_retries(work: Callable[[], T], *, retries: int | None = None) -> T:
+def with_retries[T](work: Callable[[], T], *, retries: int | None = None) -> T:
     """Return the result of ``work``, and repeat it after a pause while it raises DataUnavailable."""
     if retries is None:
         work = partial(_once_allowed, work)
@@ -44,7 +40,7 @@ def with_retries(work: Callable[[], T], *, retries: int | None = None) -> T:
     return work()
 
 
-def _once_allowed(work: Callable[[], T]) -> T:
+def _once_allowed[T](work: Callable[[], T]) -> T:
     """Wait out a traffic limit, which may take until the next billing day."""
     for attempt in range(WITHHELD_S_MAX // WITHHELD_PAUSE_S):
         try:

@@ -1,7 +1,5 @@
 """Distinguishes markup and tables of ids from the prose and code around them."""
 
-from __future__ import annotations
-
 import re
 from functools import lru_cache
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Recognizes private keys and files of credentials. Prose and code that only mention them are data."""
 
-from __future__ import annotations
-
 import os
 import re
 

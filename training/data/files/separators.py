@@ -1,7 +1,5 @@
 """Divides plain text at the lines with which corpora separate, wrap or number their documents. No I/O."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 

@@ -1,7 +1,5 @@
 """Finds the files in a data directory, never a node's own, and streams text files as documents."""
 
-from __future__ import annotations
-
 import re
 from abc import ABC, abstractmethod
 from collections.abc import Iterator

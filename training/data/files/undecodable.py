@@ -1,7 +1,5 @@
 """The policy for files that do not decode, as for unusable records: a few are named and left out, and many refused."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """Recognizes the files of a published corpus, whose names often do not say what they hold."""
 
-from __future__ import annotations
-
 import re
 from collections import Counter
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """Where a member's data is, and by which rules it is read."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Literal, NamedTuple

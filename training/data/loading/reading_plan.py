@@ -1,11 +1,9 @@
 """Decides for each of the user's files whether it is read as text or as records, and which split it belongs to."""
 
-from __future__ import annotations
-
 from functools import cache
 from itertools import accumulate
 from pathlib import Path
-from typing import Literal, NamedTuple, TypeAlias
+from typing import Literal, NamedTuple
 
 from gossamer.training.data.files.encodings import begins_like_text
 from gossamer.training.data.files.scaffolding import is_index_table, markup_files
@@ -25,7 +23,7 @@ from gossamer.training.data.read_report import SkipReason
 from gossamer.training.data.splits.copies import first_copies
 from gossamer.training.data.splits.named_splits import NamedSplits, find_splits, without_saved_metadata
 
-Reader: TypeAlias = StructuredFiles | TextFiles | PreparedFiles
+type Reader = StructuredFiles | TextFiles | PreparedFiles
 
 LEARNED_ANYWAY = {
     SkipReason.HELD_OUT_COPY: "learned, although it is a copy of a validation or test file",

@@ -1,7 +1,5 @@
 """Reads the user's files from beginning to end."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from functools import cached_property
 from typing import Literal

@@ -1,7 +1,5 @@
 """Recognizes the exports of messengers and chat services. They are intact, but must be converted."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable
 

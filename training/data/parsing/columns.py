@@ -1,7 +1,5 @@
 """The user's mapping from their own column names to the fields of a record."""
 
-from __future__ import annotations
-
 import difflib
 import functools
 import re

@@ -1,7 +1,5 @@
 """Parses messages in the formats of transformers, OpenAI, Anthropic, Gemini, Cohere, ShareGPT and LLaMA-Factory."""
 
-from __future__ import annotations
-
 import difflib
 import functools
 import re

@@ -1,10 +1,8 @@
 """Recognizes the format of a record from the names of its fields."""
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Iterator, Mapping
-from typing import NamedTuple, TypeAlias
+from typing import NamedTuple
 
 from gossamer.training.data.parsing.columns import IGNORE, Columns, normal_name
 from gossamer.training.data.parsing.record_values import is_media_name
@@ -37,7 +35,7 @@ _VAGUE_NAMES = ("query", "user", "reply", "target")
 _CHAT_SLOTS = ("system", "tools", "template_kwargs")
 _PAIR_SLOTS = (*_CHAT_SLOTS, "input", "history", "reasoning")
 
-Slots: TypeAlias = dict[str, str]
+type Slots = dict[str, str]
 """The record's own key for each slot."""
 
 

@@ -1,7 +1,5 @@
 """The policy for unusable records, for whole files and for shards: a few are counted, and many refuse the file."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import NamedTuple
 

@@ -1,7 +1,5 @@
 """Helpers for the loosely typed values in a record, shared by the record and message parsers."""
 
-from __future__ import annotations
-
 import ast
 import json
 import math
@@ -81,7 +79,7 @@ def decoded(value: object) -> object:
         return value
     try:
         return json.loads(text)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return _python_literal(text) if len(text) <= LITERAL_CHARACTERS_MAX else value
 
 
@@ -89,7 +87,7 @@ def _python_literal(text: str) -> object:
     try:
         with warnings.catch_warnings(action="ignore"):  # Unknown escape sequences cause warnings.
             return json.loads(json.dumps(ast.literal_eval(text)))
-    except (ValueError, SyntaxError, TypeError, RecursionError, MemoryError):
+    except ValueError, SyntaxError, TypeError, RecursionError, MemoryError:
         return text
 
 

@@ -1,10 +1,8 @@
 """Converts records to documents. Every field of a record is either used or reported as ignored."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Mapping
-from typing import Any, TypeAlias
+from typing import Any
 
 from gossamer.training.data.documents import (
     ChatMessage,
@@ -37,7 +35,7 @@ from gossamer.training.data.read_report import (
     printable_name,
 )
 
-Record: TypeAlias = Mapping[str, Any]
+type Record = Mapping[str, Any]
 
 _INCOMPLETE_KEYS = ("messages", "prompt", "completion", "text")
 """A record with one of these keys and no usable format counts as empty rather than malformed."""

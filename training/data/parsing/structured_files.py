@@ -4,8 +4,6 @@ Files are streamed. A few malformed examples are skipped and counted. A file wit
 and the first bad line, and the error for a file in no known format lists the keys it has.
 """
 
-from __future__ import annotations
-
 import csv
 import json
 import re
@@ -17,7 +15,7 @@ from contextlib import ExitStack, closing, suppress
 from functools import lru_cache
 from itertools import chain, count, islice, zip_longest
 from pathlib import Path
-from typing import Any, BinaryIO, Literal, TextIO, TypeAlias
+from typing import Any, BinaryIO, Literal, TextIO
 
 from gossamer.common.errors import Fix
 from gossamer.training.data.documents import Completion, Conversation, DataError, Document, Text
@@ -72,8 +70,8 @@ EXPORT_AGAIN = "export such examples as JSON Lines or CSV in UTF-8"
 _OPEN_WRAPPER = re.compile(rf'"({"|".join(WRAPPER_KEYS)})"\s*:\s*(\[|$)')
 _BETWEEN = re.compile(r"[\s,]*")
 
-_Entries: TypeAlias = "Generator[Entry]"
-_LayoutOf: TypeAlias = Callable[[Iterable[str]], Layout]
+type _Entries = "Generator[Entry]"
+type _LayoutOf = Callable[[Iterable[str]], Layout]
 
 
 class StructuredFiles(FileSource):

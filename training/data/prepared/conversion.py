@@ -4,8 +4,6 @@ The documents come from the readers that training uses: that of whole files for 
 large text, which is faster.
 """
 
-from __future__ import annotations
-
 import io
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import replace
@@ -151,7 +149,7 @@ def _text_records(
 def _texts_in(block: bytes, decoder: msgspec.json.Decoder[Any]) -> list[str] | None:
     try:
         texts = list(map(attrgetter("text"), map(decoder.decode, io.BytesIO(block))))
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return None
     return None if any(map(str.isspace, texts)) else texts
 

@@ -1,7 +1,5 @@
 """Reads the files of prepared documents that a member has in a run's folder."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from contextlib import suppress

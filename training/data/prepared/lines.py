@@ -3,8 +3,6 @@
 Unlike a user's records, a line needs no interpretation, and has no room for anything but a document.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterable, Iterator
 from typing import Annotated, Any
@@ -78,7 +76,7 @@ def parse_document(data: bytes) -> tuple[Document, bool] | None:
         for text, kind in ((line.tools, list[dict[str, Any]]), (line.template_kwargs, dict[str, Any])):
             if text is not None:
                 msgspec.convert(json.loads(text), kind)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return None
     if line.text:
         return Text(line.text, line.ends), line.is_part

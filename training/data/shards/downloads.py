@@ -1,7 +1,5 @@
 """Keeps what has been downloaded of remote files: their heads and footers, and the ranges of an unfinished extent."""
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 from collections.abc import Callable, Iterator, Sequence

@@ -5,8 +5,6 @@ them. If an enclosing value continues after them, they were nested, and the sear
 reach the end of the range are records if they have the keys of the file's first ones, or if their list goes on and on.
 """
 
-from __future__ import annotations
-
 import codecs
 import json
 import re

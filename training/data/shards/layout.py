@@ -9,8 +9,6 @@ Every member needs the first shards, for the held-out records and the sizes, and
 *sample shards* therefore come from only a few extents of the first window.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from functools import lru_cache
@@ -85,7 +83,7 @@ class ShardLayout:
         self._files = files
         self._parts = [_parts(file, extent_bytes, row_group_bytes) for file in files]
         self._first_extents = np.cumsum([0, *self._parts])
-        sizes = np.concatenate([np.zeros(0, np.int64), *map(_used_sizes, files, self._parts)])
+        sizes = np.concatenate([np.zeros(0, np.int64), *map(_used_sizes, files, self._parts, strict=False)])
         is_in_place = np.repeat(
             np.array([file.is_read_in_place for file in files], np.bool_), np.diff(self._first_extents)
         )
@@ -164,7 +162,7 @@ class ShardLayout:
         numbers = (self._windows[window] - self._first_extents[files]).tolist()
         extents = [
             Extent(self._files[at], number, self._parts[at])
-            for at, number in zip(files, numbers, strict=True)
+            for at, number in zip(files.tolist(), numbers, strict=True)
         ]
         return extents, np.cumsum([0, *(len(each.used_pieces) for each in extents)])
 

@@ -1,7 +1,5 @@
 """Reads byte ranges of a text file so that adjacent ranges yield every line exactly once."""
 
-from __future__ import annotations
-
 from typing import BinaryIO
 
 from gossamer.training.data.parsing.structured_files import EXAMPLE_CHARACTERS_MAX

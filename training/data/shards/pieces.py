@@ -1,7 +1,5 @@
 """Reads the documents in some pieces of an extent. What cannot be used is counted, and ends nothing."""
 
-from __future__ import annotations
-
 import codecs
 from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
 from contextlib import ExitStack

@@ -4,8 +4,6 @@ Shards are read in any order and by different members, so all must know beforeha
 the order of the files. A long text lies in several pieces, whose *fragments* are numbered in that order.
 """
 
-from __future__ import annotations
-
 import tempfile
 from array import array
 from collections.abc import Iterable, Iterator

@@ -4,8 +4,6 @@ A shard shows only a sample of each file. If that raises a doubt, the file is re
 is, so that it gets the same counts and the same refusal. Very large and streamed files are judged by their samples.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Sequence
 from pathlib import Path

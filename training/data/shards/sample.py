@@ -1,7 +1,5 @@
 """A uniform sample of large data, from which plans and previews estimate the whole."""
 
-from __future__ import annotations
-
 import contextlib
 import tempfile
 from collections.abc import Iterator

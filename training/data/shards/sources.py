@@ -1,13 +1,11 @@
 """Lists the files of sharded data, and decides how a part of each can be reached."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
-from typing import BinaryIO, Literal, TypeAlias
+from typing import BinaryIO, Literal
 
 from blake3 import blake3
 
@@ -34,7 +32,7 @@ from gossamer.training.data.read_report import ReadReport, SkipReason, printable
 
 TEXT = ".txt"
 
-Access: TypeAlias = Literal["lines", "array", "row groups", "whole"]
+type Access = Literal["lines", "array", "row groups", "whole"]
 """The smallest part of a file that can be read by itself."""
 
 

@@ -1,7 +1,5 @@
 """A folder of files that can be made again, of bounded size. Those that were used least recently are deleted."""
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import os
@@ -12,14 +10,11 @@ import time
 from collections.abc import Callable, Iterable
 from functools import partial
 from pathlib import Path
-from typing import TypeVar
 from weakref import WeakValueDictionary
 
 from gossamer.common.errors import DiskFull
 from gossamer.common.system.files import replace
 from gossamer.training.data.files.notes import read_note
-
-T = TypeVar("T")
 
 BYTES_MAX = 8 << 30
 UNUSED_S_MAX = 14 * 86400
@@ -60,7 +55,7 @@ class ShardStore:
             self._in_use.add(name)
         return path
 
-    def note(self, name: str, make: Callable[[Path], object], kind: type[T]) -> T:
+    def note[T](self, name: str, make: Callable[[Path], object], kind: type[T]) -> T:
         """Like ``file``, for one that ``make`` writes with ``encode_note``. A damaged one is made again."""
         if (value := read_note(path := self.file(name, make), kind)) is None:
             path.unlink(missing_ok=True)

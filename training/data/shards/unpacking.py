@@ -1,7 +1,5 @@
 """Turns an extent into a file in which any piece can be reached at once: lines of UTF-8, or an Arrow table."""
 
-from __future__ import annotations
-
 import json
 import shutil
 from collections.abc import Callable, Iterable, Sequence

@@ -1,7 +1,5 @@
 """Recognizes copies of files, by the names that programs give to copies and by their content."""
 
-from __future__ import annotations
-
 import re
 from collections import Counter
 from collections.abc import Sequence

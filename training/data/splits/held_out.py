@@ -7,8 +7,6 @@ supplies validation data, that is held out instead. Equal texts count once, and 
 Neither do overlapping ones, where that is possible; the overlap that remains is measured.
 """
 
-from __future__ import annotations
-
 import sys
 from array import array
 from collections.abc import Callable, Iterable, Iterator, Sequence

@@ -1,13 +1,11 @@
 """Finds the train, validation and test splits of a folder from the names of its files and subfolders."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Callable, Iterator
 from functools import lru_cache
 from pathlib import Path, PurePath
-from typing import Literal, NamedTuple, TypeAlias
+from typing import Literal, NamedTuple
 
 from gossamer.training.data.documents import DataError
 from gossamer.training.data.files.folder_walk import REMEMBERED_FILES
@@ -16,7 +14,7 @@ from gossamer.training.data.files.text_files import DataFile, uncompressed_name
 from gossamer.training.data.read_report import printable_name
 from gossamer.training.data.splits.copies import original_name
 
-SplitName: TypeAlias = Literal["train", "validation", "test"]
+type SplitName = Literal["train", "validation", "test"]
 
 WORDS: dict[str, SplitName] = {
     "train": "train",
@@ -129,7 +127,7 @@ def _shards(state: DataFile) -> set[str]:
         return set()
     try:
         return {shard["filename"] for shard in json.loads(state.path.read_bytes())["_data_files"]}
-    except (OSError, ValueError, LookupError, TypeError, RecursionError):
+    except OSError, ValueError, LookupError, TypeError, RecursionError:
         return set()
 
 

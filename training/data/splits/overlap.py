@@ -1,7 +1,5 @@
 """Finds the trained text that documents have in common, as reposts and windows of a chat do. No I/O."""
 
-from __future__ import annotations
-
 from array import array
 from collections.abc import Iterator, Set
 from itertools import accumulate, chain, pairwise

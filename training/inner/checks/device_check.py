@@ -3,8 +3,6 @@
 A fault in either leaves the loss plausible and the update finite, so nothing later would notice it.
 """
 
-from __future__ import annotations
-
 import torch
 from torch import Tensor, nn
 from torch.nn import functional as F

@@ -6,8 +6,6 @@ chunk of tokens, since the shape selects the kernel. The tokens repeat, so that 
 Shape suffixes: N tokens, D width, V vocabulary.
 """
 
-from __future__ import annotations
-
 import contextlib
 import math
 from collections.abc import Callable

@@ -5,8 +5,6 @@ result as JSON, and for several devices the worst one. It runs as a separate pro
 broken driver can cause a crash.
 """
 
-from __future__ import annotations
-
 import sys
 import time
 

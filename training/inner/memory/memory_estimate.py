@@ -4,8 +4,6 @@ The estimates count tensors. They leave out the allocator's fragmentation and th
 planner keeps a margin. ``python -m benchmarks.memory.estimates`` compares them with traces of real steps.
 """
 
-from __future__ import annotations
-
 import math
 
 from gossamer.training.devices.capabilities import DeviceCapabilities

@@ -4,16 +4,14 @@ A plan sets the dtype of a frozen base model, which of its layers are streamed, 
 the micro-batch size. None of these changes the result, apart from rounding and 4-bit quantization.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
-from typing import Literal, TypeAlias
+from typing import Literal
 
 from gossamer.common.errors import GossamerError
 from gossamer.training.inner.precision import HalfDtype
 from gossamer.training.models.tuning.tuned_model import BaseDtype
 
-StreamSource: TypeAlias = Literal["ram", "disk"]
+type StreamSource = Literal["ram", "disk"]
 
 FOUR_BIT_REMEDY = "set base_precision = 4bit in config.toml"
 BF16_REMEDY = "set base_precision = bf16 in config.toml"

@@ -5,8 +5,6 @@ clipped gradients, after charging it to the ledger, and reports neither a loss n
 Whatever the optimizer, the checkpoints and the merges derive from that costs no further privacy.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from functools import partial
 

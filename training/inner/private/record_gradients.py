@@ -9,8 +9,6 @@ Opacus's hooks keep every input until the backward pass, which would defeat acti
 Shape suffixes: B rows, T tokens, I inputs, O outputs, P trained values.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from typing import Any
@@ -90,7 +88,7 @@ class RecordGradients:
             return outputs
         if outputs.shape[:-1].numel() != self._tokens:
             raise _MixedRows
-        tapped: Tensor = _Tap.apply(outputs, arguments[0].detach(), self._by_row_BP[:, at])  # type: ignore[no-untyped-call]
+        tapped: Tensor = _Tap.apply(outputs, arguments[0].detach(), self._by_row_BP[:, at])
         return tapped
 
 

@@ -1,7 +1,5 @@
 """Chooses how many preceding tokens a model sees while it is scored."""
 
-from __future__ import annotations
-
 from gossamer.training.inner.tasks import TaskError
 from gossamer.training.models.description import as_trained, positions_of, trained_context
 from gossamer.training.models.pretrained import Pretrained

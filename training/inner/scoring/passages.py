@@ -4,8 +4,6 @@ All of a text is scored, after a token that stands for its beginning. Its end is
 long the model expects a document to be. Of a conversation or a completion, the answers are scored as they are trained.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from itertools import pairwise
 from typing import NamedTuple, Protocol

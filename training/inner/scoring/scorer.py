@@ -1,12 +1,9 @@
 """Runs a model over passages and sentence pairs."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from itertools import chain
-from typing import TypeAlias
 
 import msgspec
 import numpy as np
@@ -25,7 +22,7 @@ from gossamer.training.inner.language_task import packed_batch
 from gossamer.training.inner.scoring.passages import BytePassages, Passage, PassageEncoder
 from gossamer.training.inner.scoring.windows import Window, arranged, padded, windows_of
 
-Progress: TypeAlias = Callable[[int, int], None]
+type Progress = Callable[[int, int], None]
 """Receives the number of tokens that have been scored, and their total."""
 
 

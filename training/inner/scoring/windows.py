@@ -4,8 +4,6 @@ Every token is scored once. A long sequence's last window reaches back as far as
 with the tokenizer's start tokens, as in training, because models that have such tokens fail without them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from typing import NamedTuple
 

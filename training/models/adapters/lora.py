@@ -5,8 +5,6 @@ zero, so the adapted model initially equals the base model, which is frozen. pef
 parameter names and the file format, and is imported lazily.
 """
 
-from __future__ import annotations
-
 import math
 import re
 import sys

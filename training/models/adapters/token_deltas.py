@@ -5,8 +5,6 @@ peft's trainable tokens compute the same function, and exports use their format.
 because they copy the whole matrix in every pass and compute its whole gradient.
 """
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any

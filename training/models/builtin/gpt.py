@@ -3,8 +3,6 @@
 Shape suffixes: B sequences, T positions, D width, H heads, K width per head, V vocabulary.
 """
 
-from __future__ import annotations
-
 import math
 
 import torch

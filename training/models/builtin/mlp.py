@@ -1,7 +1,5 @@
 """A multi-layer perceptron. Shape suffixes: B examples, D features."""
 
-from __future__ import annotations
-
 import itertools
 import math
 

@@ -1,7 +1,5 @@
 """Maps the sections of a run spec to the built-in models."""
 
-from __future__ import annotations
-
 import torch
 from torch import nn
 

@@ -4,8 +4,6 @@ They are the license, the SentencePiece vocabulary that conversion tools need, a
 multimodal model. Of the model card, only the license entries of its front matter are kept.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Mapping
 from pathlib import Path

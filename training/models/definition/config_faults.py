@@ -1,7 +1,5 @@
 """Finds the key of a config.json that is to blame when a model cannot be built or run. No I/O."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator, Mapping
 from typing import Any

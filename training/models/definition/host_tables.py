@@ -1,7 +1,5 @@
 """Keeps large frozen embeddings in host memory. A pass needs only the rows of its tokens."""
 
-from __future__ import annotations
-
 import functools
 from typing import Any
 

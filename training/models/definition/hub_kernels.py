@@ -4,8 +4,6 @@ Both do so through the ``kernels`` package if it is installed, and newer version
 work without it.
 """
 
-from __future__ import annotations
-
 import importlib.util
 import logging
 import os

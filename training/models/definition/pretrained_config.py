@@ -1,7 +1,5 @@
 """The canonical form of a Hugging Face config, treated as plain JSON, and the errors for unusable models."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from typing import Any

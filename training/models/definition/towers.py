@@ -3,8 +3,6 @@
 Training data is text, so a tower never receives a gradient. Towers are exported unchanged.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 from torch import nn

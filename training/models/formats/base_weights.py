@@ -4,8 +4,6 @@ Tensors are fp32, little-endian and concatenated in name order. Other dtypes are
 because all nodes must start from identical bits.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping
 from pathlib import Path

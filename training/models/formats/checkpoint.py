@@ -5,8 +5,6 @@ bitsandbytes. Their quantized tensors are presented as ordinary ones, so that lo
 checkpoints the same.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass

@@ -4,8 +4,6 @@ Bytes are looked up in tables, because many devices lack these dtypes. Tensors a
 temporary memory.
 """
 
-from __future__ import annotations
-
 import functools
 import itertools
 from collections.abc import Sequence

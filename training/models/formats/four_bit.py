@@ -5,8 +5,6 @@ and holds on to its weight until the backward pass without telling autograd. On 
 into a layout that has no backward pass.
 """
 
-from __future__ import annotations
-
 import functools
 import json
 import math
@@ -147,7 +145,7 @@ class Linear4bit(nn.Linear):
         if input.is_cuda and not torch.is_grad_enabled():
             output = self.format.multiply_fused(inputs, dict(zip(self.part_names, parts, strict=True)))
         else:
-            output = _Multiply.apply(inputs, self._format_json, *parts)  # type: ignore[no-untyped-call]
+            output = _Multiply.apply(inputs, self._format_json, *parts)
         return (output if self.bias is None else output + self.bias).to(input.dtype)
 
 

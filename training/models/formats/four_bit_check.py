@@ -3,8 +3,6 @@
 It is a process of its own, because the library may exit on a GPU that it was not built for.
 """
 
-from __future__ import annotations
-
 import json
 import sys
 

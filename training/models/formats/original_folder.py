@@ -1,7 +1,5 @@
 """Remembers the user's folder to which a node's copy of a base model is linked, so that exports can name it."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 from pathlib import Path

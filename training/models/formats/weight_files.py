@@ -4,8 +4,6 @@ A memory map would count towards the process's memory, silently show changes to 
 file is truncated. An open file stays readable if it is deleted or replaced by another, which Windows refuses.
 """
 
-from __future__ import annotations
-
 import math
 import os
 import weakref

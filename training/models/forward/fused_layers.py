@@ -7,8 +7,6 @@ gradients are off or the dtypes do not suit it. ``training.inner.fast_paths`` ch
 Shape suffixes: N tokens, I inputs, O outputs, R rank.
 """
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Callable
 from typing import Any
@@ -72,7 +70,7 @@ def rms_norm_forward(norm: Any, inputs: Tensor) -> Tensor:
     if family == "Gemma":  # Qwen3.5 has the same.
         weight = norm.weight.float() + 1
     epsilon = norm.variance_epsilon if hasattr(norm, "variance_epsilon") else norm.eps
-    outputs: Tensor = _RmsNorm.apply(inputs, weight, epsilon)  # type: ignore[no-untyped-call]
+    outputs: Tensor = _RmsNorm.apply(inputs, weight, epsilon)
     return outputs
 
 

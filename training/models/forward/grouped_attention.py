@@ -6,8 +6,6 @@ repeated, as they are with a mask, the memory-efficient kernel applies. GPUs tha
 bf16, so they attend in fp32.
 """
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Callable
 from types import SimpleNamespace

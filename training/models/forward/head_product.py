@@ -4,8 +4,6 @@ On M1 and M2 GPUs, a product that sums over 32,767 or more values can read memor
 177116). The loss stays correct while every gradient is wrong, so Apple GPUs compute that sum in parts.
 """
 
-from __future__ import annotations
-
 from functools import partial
 from typing import Any
 
@@ -27,7 +25,7 @@ def head_product(hidden: Tensor, weight: Tensor, bias: Tensor | None = None) -> 
     """Compute ``F.linear``."""
     if not needs_parts(weight):
         return F.linear(hidden, weight, bias)
-    values: Tensor = _ProductInParts.apply(hidden, weight)  # type: ignore[no-untyped-call]
+    values: Tensor = _ProductInParts.apply(hidden, weight)
     return values if bias is None else values + bias.to(values.dtype)
 
 

@@ -5,8 +5,6 @@ config key. Instead of listing these keys, a probe replaces the head's output wi
 model returns.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass

@@ -9,15 +9,13 @@ masks returns ``Documents``, which the model passes to the other like any mask. 
 Shape suffixes: N tokens of all rows, H heads, D head size, B rows, T tokens in a row.
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 from collections.abc import Callable, Iterator, Sequence
 from contextvars import ContextVar
 from dataclasses import dataclass
 from itertools import accumulate
-from typing import Any, TypeAlias
+from typing import Any
 
 import structlog
 import torch
@@ -64,7 +62,7 @@ class Documents:
         return cls(lengths, offsets, functools.cache(dense_mask), window)
 
 
-Kernel: TypeAlias = Callable[[Tensor, Tensor, Tensor, Documents, float | None], Tensor]
+type Kernel = Callable[[Tensor, Tensor, Tensor, Documents, float | None], Tensor]
 """Maps queries, keys and values (N, H, D) and a scale to outputs (N, H, D). Keys and values may have fewer heads."""
 
 

@@ -10,8 +10,6 @@ sequence. A probe detects this, and each document is then given a sequence of it
 either way, so members agree on the data whatever their probes find.
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import inspect
@@ -95,7 +93,7 @@ def probe_packing(model: Any) -> None:
         log.info("this architecture needs several passes for packed documents", reason=reason_of(error))
         forward.packs = False
     setting = causal_setting(model.config.to_dict())
-    if setting and not forward.packs and sees_later_tokens(*influence_on_first_half(model)):
+    if setting and sees_later_tokens(*influence_on_first_half(model)):
         raise faulty_config(f"the model sees the tokens that it should predict: {setting}")
 
 

@@ -4,8 +4,6 @@ Autocast leaves the embeddings' output in fp32, and with it every sum and normal
 then casts and saves a copy of its own. Evaluation runs without autocast, and stays in fp32. fp16 has too little range.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 import torch

@@ -4,8 +4,6 @@ If only a model's recurrent layers need that, the rest stays packed, and a micro
 A GPU would otherwise wait for the host to launch the kernels of several passes.
 """
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import Iterator
 from functools import partial

@@ -1,7 +1,5 @@
 """Measures which tokens a model's logits depend on, from the gradient of their embeddings."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

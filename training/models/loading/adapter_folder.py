@@ -1,7 +1,5 @@
 """A folder of peft adapters, which names its base model or holds it."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import re

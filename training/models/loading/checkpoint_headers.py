@@ -1,7 +1,5 @@
 """Compares the headers of a checkpoint's files with its config, so that a mismatch is found without the weights."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from types import SimpleNamespace
 from typing import Any

@@ -1,11 +1,9 @@
 """Maps the keys of a checkpoint to the parameters that transformers loads them into."""
 
-from __future__ import annotations
-
 import copy
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from typing import Any, TypeAlias
+from typing import Any
 
 import torch
 from torch import Tensor
@@ -13,7 +11,7 @@ from torch import Tensor
 from gossamer.training.models import huggingface
 from gossamer.training.models.formats.checkpoint import LazyTensor
 
-Update: TypeAlias = Callable[..., Tensor]
+type Update = Callable[..., Tensor]
 """Maps a parameter's fp32 base value to its tuned value. A slice as second argument selects some of its rows."""
 
 
@@ -45,7 +43,9 @@ class Converted:
         shapes = [torch.Size(stored[key].get_shape()) for key in self.keys]
         sizes = [shape.numel() for shape in shapes]
         values = torch.cat([stored[key][...].float().flatten() for key in self.keys])
-        indices = self._convert(map(Tensor.view, torch.split(torch.arange(len(values)), sizes), shapes))
+        indices = self._convert(
+            map(Tensor.view, torch.split(torch.arange(len(values)), sizes), shapes, strict=False)
+        )
         for name, update in updates.items():
             values[indices[name]] = update(values[indices[name]])
         parts = zip(self.keys, shapes, torch.split(values, sizes), strict=True)
@@ -59,7 +59,7 @@ class Converted:
         return {name: value[0] if isinstance(value, list) else value for name, value in converted.items()}
 
 
-Source: TypeAlias = Renamed | Converted
+type Source = Renamed | Converted
 
 
 def sources_of(skeleton: Any, keys: Iterable[str]) -> Iterator[Source]:

@@ -1,7 +1,5 @@
 """Reads rows of a checkpoint's embeddings and output head, and recognizes those that were never trained."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Sequence
 from pathlib import Path
 

@@ -5,8 +5,6 @@ one machine share it; others are converted once. safetensors validates the untru
 handles legacy tensor names and weight tying.
 """
 
-from __future__ import annotations
-
 import json
 import math
 import os

@@ -4,14 +4,12 @@ Tensors in MXFP4 and FP8 are an exception. They are read, kept in RAM and upload
 on the device.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from functools import cached_property, partial
 from pathlib import Path
-from typing import Any, TypeAlias
+from typing import Any
 
 import torch
 from torch import Tensor, nn
@@ -27,10 +25,10 @@ from gossamer.training.models.formats.four_bit import FourBitFormat, Linear4bit,
 from gossamer.training.models.formats.weight_files import StoredTensor
 from gossamer.training.models.loading.checkpoint_keys import Renamed, Source, sources_of
 
-Weights: TypeAlias = dict[nn.Parameter, Tensor]
+type Weights = dict[nn.Parameter, Tensor]
 """Values for parameters. The keys stay valid when adapters rename the parameters or the modules are copied."""
 
-Allocate: TypeAlias = Callable[[Sequence[nn.Parameter]], Weights]
+type Allocate = Callable[[Sequence[nn.Parameter]], Weights]
 """Returns contiguous CPU tensors with the parameters' shapes and dtypes."""
 
 UNQUANTIZED_LAYERS = ("dt_proj",)

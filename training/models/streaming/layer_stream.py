@@ -6,8 +6,6 @@ each call makes one pass over the weights, and so does its backward pass. With `
 these passes.
 """
 
-from __future__ import annotations
-
 import contextlib
 import math
 import threading
@@ -16,7 +14,7 @@ from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from functools import partial
 from itertools import chain, repeat
-from typing import Any, Literal, TypeAlias
+from typing import Any, Literal
 
 import psutil
 import structlog
@@ -29,7 +27,7 @@ from gossamer.training.models.formats.weight_files import RESTORE_BASE
 from gossamer.training.models.streaming.base_reader import BaseReader, Weights
 from gossamer.training.models.streaming.transfer import BufferPool, Prefetcher, upload
 
-Interceptor: TypeAlias = Callable[[int, tuple[Any, ...], dict[str, Any]], Any]
+type Interceptor = Callable[[int, tuple[Any, ...], dict[str, Any]], Any]
 """Is called in place of a layer, with its index and its arguments."""
 
 EVICTED_SHARE = 1 / 8

@@ -1,11 +1,9 @@
 """Loads a frozen base model: resident or streamed, in a floating-point format or in 4 bits."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, Literal, TypeAlias
+from typing import Any, Literal
 
 import torch
 from torch import nn
@@ -18,7 +16,7 @@ from gossamer.training.models.streaming.base_reader import BaseReader
 from gossamer.training.models.streaming.layer_stream import LayerStream, Streaming, placeholder
 from gossamer.training.models.streaming.transfer import upload
 
-BaseDtype: TypeAlias = Literal["fp32", "bf16", "fp16", "nf4"]
+type BaseDtype = Literal["fp32", "bf16", "fp16", "nf4"]
 """The dtype of the frozen base model under adapters."""
 
 _DTYPES = {"fp32": torch.float32, "bf16": torch.bfloat16, "fp16": torch.float16, "nf4": torch.bfloat16}

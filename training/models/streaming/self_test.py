@@ -4,8 +4,6 @@ A fault in streaming, such as a transfer that overwrites weights in use, can lea
 wrong. Training would then seem to work.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Iterator, Sequence
 from typing import Any

@@ -13,14 +13,12 @@ This requires that the layers form a chain: each takes the previous one's output
 Phase 1 checks that. Other models make one pass for each micro-batch.
 """
 
-from __future__ import annotations
-
 import contextlib
 import time
 from collections import deque
 from collections.abc import Callable, Iterator, MutableMapping, Sequence
 from dataclasses import dataclass, field
-from typing import Any, TypeAlias
+from typing import Any
 
 import structlog
 import torch
@@ -31,7 +29,7 @@ from gossamer.common.out_of_memory import is_out_of_memory
 from gossamer.training.models.forward.packed_inputs import output_head_of
 from gossamer.training.models.streaming.layer_stream import LayerStream
 
-Autocast: TypeAlias = Callable[[], contextlib.AbstractContextManager[Any]]
+type Autocast = Callable[[], contextlib.AbstractContextManager[Any]]
 
 SLOW_READ_SHARE, SLOW_READ_S = 0.8, 10.0
 """Reading limits the speed if it takes this fraction of a pass. It is reported if it also takes this long."""

@@ -4,8 +4,6 @@ No buffer is reused while any tensor refers to it. A reference that outlives its
 never see another layer's weights.
 """
 
-from __future__ import annotations
-
 import time
 import weakref
 from collections import deque

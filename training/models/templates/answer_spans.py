@@ -4,19 +4,16 @@ An answer is what the model has to generate: it starts where the generation prom
 that ends the turn. ``{% generation %}`` markers take precedence if the template has them.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass
-from typing import TypeAlias
 
 from gossamer.training.data.documents import ChatMessage
 from gossamer.training.models.templates.traced_text import Field, TracedText, Tracer, split_content
 
 PLACEHOLDER = "gossamer"
 
-Span: TypeAlias = tuple[int, int]
+type Span = tuple[int, int]
 
 _SPACE = re.compile(r"\s*")
 

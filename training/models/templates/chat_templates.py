@@ -4,8 +4,6 @@ This module picks a model's template and special tokens, and provides a plain te
 Rendering runs in a subprocess (``training.models.templates.template_process``) that is killed if it takes too long.
 """
 
-from __future__ import annotations
-
 import atexit
 import contextlib
 import json

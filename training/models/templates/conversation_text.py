@@ -4,15 +4,13 @@ Templates differ in the form of tool calls that they accept, in how they end a t
 ignore. All of that is found out by rendering, never from a template's name or source.
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import json
 import re
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from itertools import product
-from typing import Any, Literal, NamedTuple, TypeAlias
+from typing import Any, Literal, NamedTuple
 
 import msgspec
 
@@ -45,7 +43,7 @@ _RESERVED = re.compile(
 )
 """Variables that a record's ``chat_template_kwargs`` cannot set."""
 
-RenderJinja: TypeAlias = Callable[..., tuple[list[str], list[list[Span]]]]
+type RenderJinja = Callable[..., tuple[list[str], list[list[Span]]]]
 """``render_jinja_template`` of transformers."""
 
 

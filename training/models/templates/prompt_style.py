@@ -5,13 +5,11 @@ thinking block, for example, although the data has no reasoning. Chat and all ex
 ``trained_template`` returns. Training always uses the original.
 """
 
-from __future__ import annotations
-
 import json
 import re
 from collections import Counter
 from collections.abc import Callable, Iterable
-from typing import NamedTuple, TypeAlias
+from typing import NamedTuple
 
 import msgspec
 
@@ -20,9 +18,9 @@ from gossamer.training.models.templates.answer_spans import PLACEHOLDER
 from gossamer.training.models.templates.conversation_text import ANSWER, CALL, QUESTION, RESULT
 from gossamer.training.models.templates.traced_text import THINK_END, THINK_START
 
-Render: TypeAlias = Callable[[Conversation, bool], str]
+type Render = Callable[[Conversation, bool], str]
 """Renders a conversation, with the generation prompt if the second argument is true. A refusal gives no text."""
-_History: TypeAlias = tuple[ChatMessage, ...]
+type _History = tuple[ChatMessage, ...]
 
 _MENTIONS_REASONING = re.compile("think|thought|reason", re.IGNORECASE)
 _INSTRUCTION = "Report the weather."

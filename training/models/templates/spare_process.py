@@ -1,7 +1,5 @@
 """Passes the process of a closed renderer on to the next one, because starting it takes a second."""
 
-from __future__ import annotations
-
 import subprocess
 import threading
 

@@ -8,8 +8,6 @@ Each line of stdin is a JSON ``RenderRequest``. Each reply is one line: a list w
 for each conversation.
 """
 
-from __future__ import annotations
-
 import functools
 import sys
 from datetime import datetime, tzinfo

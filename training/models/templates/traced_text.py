@@ -5,20 +5,18 @@ real text, so their offsets are exact whatever the messages say. A marker that i
 the template ignores. Searching for a field's text instead could find the same words in another message.
 """
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import Callable, Collection, Iterator, Sequence
 from dataclasses import dataclass
-from typing import Literal, NamedTuple, TypeAlias
+from typing import Literal, NamedTuple
 
 from gossamer.training.data.documents import ChatMessage
 
 THINK_START, THINK_END = "<think>", "</think>"
 
-Messages: TypeAlias = Sequence[ChatMessage]
-Render: TypeAlias = Callable[[Messages, bool], str]
+type Messages = Sequence[ChatMessage]
+type Render = Callable[[Messages, bool], str]
 """Renders messages, followed by the generation prompt if the second argument is true."""
 
 

@@ -1,7 +1,5 @@
 """Converts a folder of peft adapters into the LoRA settings and the initial weights of a run."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping, Sequence
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Decides whether a model can chat. Base models such as Qwen3's have a template that they have not learned."""
 
-from __future__ import annotations
-
 import json
 from contextlib import suppress
 from pathlib import Path

@@ -4,8 +4,6 @@ Everything that training does not touch is kept under its original name, includi
 that transformers does not load. Tensors are produced one at a time, so memory does not grow with the model.
 """
 
-from __future__ import annotations
-
 import json
 import math
 from collections.abc import Iterable, Iterator, Mapping

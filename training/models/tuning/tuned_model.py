@@ -1,7 +1,5 @@
 """A Hugging Face model prepared for full fine-tuning or for LoRA, independent of any data."""
 
-from __future__ import annotations
-
 from functools import cached_property, partial
 from pathlib import Path
 from typing import Any

@@ -4,8 +4,6 @@ llama.cpp hard-codes parts of each architecture, such as the activation function
 them would load and compute something else, so it is rejected.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator, Mapping
 from typing import Any, ClassVar, NamedTuple

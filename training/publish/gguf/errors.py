@@ -1,7 +1,5 @@
 """The errors of a GGUF export."""
 
-from __future__ import annotations
-
 from gossamer.common.errors import GossamerError
 
 

@@ -1,7 +1,5 @@
 """Exports a trained model as a GGUF file and an Ollama Modelfile."""
 
-from __future__ import annotations
-
 import itertools
 import math
 import re

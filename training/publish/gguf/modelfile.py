@@ -1,7 +1,5 @@
 """The Modelfile from which Ollama imports a GGUF file."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping, Sequence
 from pathlib import Path

@@ -5,8 +5,6 @@ the placeholders becomes the Go template. Further conversations check that this 
 and reasoning are not translated.
 """
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Runs llama.cpp's own quantizer, for the formats that the gguf package cannot write."""
 
-from __future__ import annotations
-
 import contextlib
 import shutil
 import subprocess

@@ -3,8 +3,6 @@
 Until it is complete, it is a sparse file of the final size, whose allocated blocks show the progress.
 """
 
-from __future__ import annotations
-
 import contextlib
 import math
 from collections.abc import Iterable, Sequence

@@ -5,8 +5,6 @@ chosen by name, a SentencePiece tokenizer, and one for Gemma 4. A pipeline that 
 the model would see other tokens than it was trained on.
 """
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Collection, Iterator, Mapping, Sequence

@@ -1,7 +1,5 @@
 """Lets a byte-level model read sharded data, with one token for each byte."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import replace
 

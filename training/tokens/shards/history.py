@@ -1,7 +1,5 @@
 """Notes which spans each version of a member's data had, so that a position still has a meaning when it is gone."""
 
-from __future__ import annotations
-
 import shutil
 from collections.abc import Iterator
 from pathlib import Path

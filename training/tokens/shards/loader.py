@@ -1,21 +1,16 @@
 """Prepares shards on a background thread, a few ahead of the trainer."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable, Sequence
 from functools import partial
-from typing import Generic, TypeVar
 
 from gossamer.training.data.files.remote import with_retries
-
-T = TypeVar("T")
 
 WANTED_MAX, SPARE = 36, 8
 """The most shards that are prepared ahead, and the number that are kept beside the wanted ones."""
 
 
-class ShardLoader(Generic[T]):
+class ShardLoader[T]:
     """Thread-safe. ``prepare`` runs on one thread at a time, and an error in it is raised by ``get``."""
 
     def __init__(self, prepare: Callable[[int], T]) -> None:

@@ -4,8 +4,6 @@ The shards of a source form a line, which repeats. Each shard of the mixture tak
 it can be prepared without those before it. One pass over the first line is an epoch.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Iterator, Sequence
 from fractions import Fraction

@@ -5,8 +5,6 @@ has the same number of them, and spreads its sequences over them evenly. A strip
 a member needs only the shards of its own stripes.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from functools import cached_property
 

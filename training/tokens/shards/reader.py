@@ -1,7 +1,5 @@
 """Reads sharded sequences by the stripes of ``SharedReader``, and carries its place over to changed data."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from functools import lru_cache
 from itertools import islice

@@ -4,8 +4,6 @@ Changed data is packed and shuffled anew. The interrupted epoch then starts over
 before: documents, or the parts of a long one. They are recognized by the hashes of their tokens.
 """
 
-from __future__ import annotations
-
 import msgspec
 import numpy as np
 

@@ -1,7 +1,5 @@
 """A member's training sequences as shards."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 from itertools import groupby

@@ -1,7 +1,5 @@
 """Tokenizes one shard at a time. The result is cached under the hash of its documents."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import closing
 from operator import is_not
@@ -112,7 +110,7 @@ class ShardTokenizer:
             passages = list(passages_of([document], self.pin.whole_max))
             others = [each for each in passages if each.key not in self._held]
             rests = [each.without(self.pin.withheld) for each in others]
-            report.skip(SkipReason.OVERLAPPING, count=sum(map(is_not, others, rests)))
+            report.skip(SkipReason.OVERLAPPING, count=sum(map(is_not, others, rests, strict=False)))
             trained = list(filter(None, rests))
             if trained == passages:
                 yield Part(passages[0].key, document, b"".join(each.text for each in passages), False)

@@ -1,7 +1,5 @@
 """Writes data in every format, with a marker in each part that is not trained. Trained parts have ``LEARNED``."""
 
-from __future__ import annotations
-
 import bz2
 import csv
 import gzip

@@ -1,7 +1,5 @@
 """``gossamer data show``."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """``--share-data``, and the commands that read a run which shares its data."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Nothing but the trained and the held-out records reaches a friend's home, or an export."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """A copied home is detected, and can get a new key without losing its training progress."""
 
-from __future__ import annotations
-
 import json
 import shutil
 import stat

@@ -1,7 +1,5 @@
 """Hints about a home's previous run when a changed spec starts a new one."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import msgspec

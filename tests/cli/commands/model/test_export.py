@@ -1,7 +1,5 @@
 """The formats of ``gossamer export``. test_results.py and test_best_merge.py cover the choice of weights."""
 
-from __future__ import annotations
-
 import errno
 import os
 import shutil

@@ -4,7 +4,6 @@ import io
 import json
 import re
 import shutil
-import subprocess
 import sys
 from pathlib import Path
 
@@ -38,6 +37,7 @@ from tests.devices.runs import relative_error
 from tests.node.daemon.in_process import daemon_main
 from tests.training.models.altered_models import forget_end
 from tests.training.publish import gguf_models
+from tests.training.publish.llama_answers import llama_answer
 from tests.training.streamed_runs import run_on
 from tests.training.tiny_models import CHATML, TUNED, edit_json, save_model
 
@@ -198,12 +198,4 @@ def test_transformers_and_llama_cpp_give_the_answer_of_chat(home, tmp_path, expo
     export("tuned", "--merged")
     assert transformers_answer("tuned", "file 7", 8) == answer
     export("tuned.gguf")
-    options = "-n 8 --temp 0 --jinja -cnv --single-turn --no-display-prompt --threads 1 --device none -c 256"
-    done = subprocess.run(
-        ["llama-completion", "-m", "tuned.gguf", "-p", "file 7", *options.split()],
-        capture_output=True,
-        timeout=120,
-        stdin=subprocess.DEVNULL,
-        check=True,
-    )
-    assert done.stdout.decode(errors="replace").strip() == answer.strip()
+    assert llama_answer("tuned.gguf", "file 7", 8).strip() == answer.strip()

@@ -1,7 +1,5 @@
 """Exporting or continuing a run from the home of a stopped node."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """An export destroys nothing, names no path of this machine, and outlasts its run."""
 
-from __future__ import annotations
-
 import json
 import shutil
 

@@ -1,7 +1,5 @@
 """``gossamer train new`` writes a valid, commented run spec and never overwrites a file."""
 
-from __future__ import annotations
-
 import json
 import re
 from pathlib import Path

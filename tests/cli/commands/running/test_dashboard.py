@@ -1,7 +1,5 @@
 """``gossamer dashboard`` prints the URL, opens a browser, or suggests an SSH tunnel."""
 
-from __future__ import annotations
-
 import json
 from functools import partial
 from pathlib import Path

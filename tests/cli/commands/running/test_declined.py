@@ -1,7 +1,5 @@
 """How the CLI shows requests that a node rejects, using the real handlers of a node that has not started."""
 
-from __future__ import annotations
-
 import random
 from pathlib import Path
 from typing import Any

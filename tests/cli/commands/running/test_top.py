@@ -1,7 +1,5 @@
 """``gossamer top``: rendering, and behaviour on a terminal, in a pipe and when the node stops."""
 
-from __future__ import annotations
-
 import contextlib
 import fcntl
 import io

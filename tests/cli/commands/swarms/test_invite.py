@@ -1,7 +1,5 @@
 """``gossamer invite`` with a node that is still querying its router."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

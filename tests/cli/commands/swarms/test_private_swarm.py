@@ -1,7 +1,5 @@
 """The CLI creates and stores the key of a private swarm, and never prints it outside an invite."""
 
-from __future__ import annotations
-
 import json
 import stat
 import sys

@@ -1,7 +1,5 @@
 """Looking at a swarm before joining it, against a scripted member on loopback."""
 
-from __future__ import annotations
-
 import io
 import json
 import shutil

@@ -1,7 +1,5 @@
 """Listing swarms, advertising one, and joining by name."""
 
-from __future__ import annotations
-
 import json
 import threading
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """A local network of public relays."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import AsyncIterator
 

@@ -1,7 +1,5 @@
 """The public DHT client finds providers, and validates and bounds what other nodes return."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

@@ -1,7 +1,5 @@
 """Finding public relays, keeping slots there, and reporting peers that are stuck behind one."""
 
-from __future__ import annotations
-
 import contextlib
 import random
 from collections.abc import AsyncIterator, Sequence

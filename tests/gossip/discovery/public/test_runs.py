@@ -1,7 +1,5 @@
 """Searching for public runs finds live runs, leaves out finished ones, and ends in bounded time."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import AsyncIterator, Sequence
 

@@ -1,7 +1,5 @@
 """Catching up on branches whose root is no longer held, and adding records concurrently."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from types import SimpleNamespace
 

@@ -5,8 +5,6 @@ duplicates, reorders and delays them. Proposers start, die and restart. Acceptor
 die permanently, which the others learn at once. Sums are replaced by hashes, since safety does not depend on them.
 """
 
-from __future__ import annotations
-
 import itertools
 import random
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """Proposer rotation, adaptive timeouts and bounded backoff."""
 
-from __future__ import annotations
-
 import math
 import random
 

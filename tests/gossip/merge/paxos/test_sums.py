@@ -1,7 +1,5 @@
 """A record uses only the sums of its own plan, and a failed plan is followed by a smaller one."""
 
-from __future__ import annotations
-
 from hypothesis import given
 from hypothesis import strategies as st
 

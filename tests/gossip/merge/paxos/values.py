@@ -1,7 +1,5 @@
 """Values for acceptors to agree on."""
 
-from __future__ import annotations
-
 from blake3 import blake3
 
 from gossamer.gossip.merge.rules.blob_sizes import MergeShape

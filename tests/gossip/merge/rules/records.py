@@ -1,7 +1,5 @@
 """Builds merge records and their commits."""
 
-from __future__ import annotations
-
 from blake3 import blake3
 from msgspec.structs import replace
 

@@ -1,7 +1,5 @@
 """The rules of the merge chain. A record or commit that breaks any of them is refused."""
 
-from __future__ import annotations
-
 import statistics
 from collections import Counter
 

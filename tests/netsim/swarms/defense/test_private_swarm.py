@@ -1,7 +1,5 @@
 """Private swarms and allow-lists in virtual time: which nodes take part in merges, and what their status reports."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

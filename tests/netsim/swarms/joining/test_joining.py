@@ -1,7 +1,5 @@
 """A newcomer on a slow link catches up with a running swarm promptly, even if a holder fails or lies."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Awaitable, Callable
 from typing import cast

@@ -1,7 +1,5 @@
 """Members that joined late keep merging at the usual pace after the most advanced member has gone."""
 
-from __future__ import annotations
-
 import random
 from itertools import pairwise
 

@@ -1,7 +1,5 @@
 """A node that exhausts its daily data budget leaves cleanly, trains alone, and rejoins after midnight."""
 
-from __future__ import annotations
-
 import trio
 
 from gossamer.gossip.discovery.connection_manager import PAUSED_HELLO_WAIT_S

@@ -1,7 +1,5 @@
 """Every member's steps reach the model: over slow uplinks, without a direct path, and after a late start."""
 
-from __future__ import annotations
-
 import dataclasses
 
 import pytest

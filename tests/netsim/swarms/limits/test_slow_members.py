@@ -1,7 +1,5 @@
 """Members with slow steps or slow links take part in the swarm normally and keep their progress."""
 
-from __future__ import annotations
-
 import dataclasses
 
 import pytest

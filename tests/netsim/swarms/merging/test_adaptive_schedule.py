@@ -1,7 +1,5 @@
 """Under the adaptive schedule, merges follow each other as closely as the majority's connections allow."""
 
-from __future__ import annotations
-
 import dataclasses
 
 import pytest

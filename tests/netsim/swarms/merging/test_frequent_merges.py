@@ -1,7 +1,5 @@
 """Small merges that follow each other back to back: their fixed cost, and members that fall many merges behind."""
 
-from __future__ import annotations
-
 import trio
 
 from benchmarks.merge.latency import LATENCY_S, Case, measure

@@ -1,7 +1,5 @@
 """A node with one damaged or missing file in its home recovers from the remaining files."""
 
-from __future__ import annotations
-
 import pytest
 import trio
 

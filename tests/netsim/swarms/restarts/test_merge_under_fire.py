@@ -66,7 +66,7 @@ class Trial:
         self.rng = random.Random(f"fire/{self.seed}")
 
     @classmethod
-    def from_seed(cls, seed: int) -> "Trial":
+    def from_seed(cls, seed: int) -> Trial:
         rng = random.Random(seed)
         kinds = tuple(rng.sample(KINDS, rng.randint(1, 3)))
         spec = two_merge_spec(

@@ -1,7 +1,5 @@
 """Public and relayed addresses for invites."""
 
-from __future__ import annotations
-
 from gossamer.p2p.libp2p.relay.client import circuit_address
 from tests.gossip.world import IDENTITIES
 from tests.node.daemon.network.fake_router import OUTSIDE

@@ -1,7 +1,5 @@
 """Peer entries and problems in a node's status."""
 
-from __future__ import annotations
-
 import msgspec
 import trio
 

@@ -1,7 +1,5 @@
 """The addresses that a node announces and puts in its invites, and the audience of those invites."""
 
-from __future__ import annotations
-
 import contextlib
 from types import SimpleNamespace
 

@@ -1,7 +1,5 @@
 """Scripted dashboard sources, and a dashboard server on a real socket in a background thread."""
 
-from __future__ import annotations
-
 import contextlib
 import math
 import threading

@@ -1,7 +1,5 @@
 """The system's Chromium, driven by Playwright, for browser tests."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import shutil

@@ -1,7 +1,5 @@
 """The dashboard in a real browser: live updates, markup escaping, and bounded size in long runs."""
 
-from __future__ import annotations
-
 import re
 import socket
 from collections.abc import Iterator

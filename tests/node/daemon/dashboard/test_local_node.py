@@ -1,7 +1,5 @@
 """Commands shown in a node's dashboard can be run as they are."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any, cast

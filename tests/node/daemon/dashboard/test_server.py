@@ -1,7 +1,5 @@
 """Only local browsers that know the URL can read the dashboard, and other web sites cannot."""
 
-from __future__ import annotations
-
 import re
 import socket
 from collections.abc import AsyncIterator

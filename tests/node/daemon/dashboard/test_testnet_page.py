@@ -1,7 +1,5 @@
 """A testnet's dashboard shows all of its nodes, which take turns generating samples."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

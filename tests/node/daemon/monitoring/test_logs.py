@@ -113,10 +113,12 @@ def test_failed_write_to_the_log_file_is_ignored(tmp_path: Path) -> None:
     pipe = tmp_path / "node.log"
     os.mkfifo(pipe)
     reader = os.open(pipe, os.O_RDONLY | os.O_NONBLOCK)
-    set_up_logging(NodeConfig(log_format="json", log_file=pipe))
+    sink = set_up_logging(NodeConfig(log_format="json", log_file=pipe))
     os.close(reader)
     for _ in range(2):
         structlog.get_logger().info("x" * 10_000)
+    with pytest.raises(BrokenPipeError):  # The lines really could not be written.
+        sink._file.close()
 
 
 def test_write_to_a_closed_terminal_is_ignored(monkeypatch: pytest.MonkeyPatch) -> None:

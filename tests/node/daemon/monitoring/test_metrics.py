@@ -1,7 +1,5 @@
 """The metrics page matches ``gossamer status`` and follows Prometheus naming conventions."""
 
-from __future__ import annotations
-
 import json
 import re
 import subprocess

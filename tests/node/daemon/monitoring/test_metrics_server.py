@@ -1,7 +1,5 @@
 """The metrics endpoint on real sockets: its responses and its resource limits."""
 
-from __future__ import annotations
-
 import errno
 import socket
 from collections.abc import AsyncIterator, Awaitable, Callable

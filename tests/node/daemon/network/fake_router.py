@@ -1,7 +1,5 @@
 """A fake router that maps ports."""
 
-from __future__ import annotations
-
 import contextlib
 import math
 from collections.abc import AsyncIterator

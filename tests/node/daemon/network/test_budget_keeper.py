@@ -1,7 +1,5 @@
 """The keeper of the traffic limits stores its count, warns, and disconnects the node."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from types import SimpleNamespace

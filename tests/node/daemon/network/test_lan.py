@@ -1,7 +1,5 @@
 """Encoding and validating announcements on the local network."""
 
-from __future__ import annotations
-
 import errno
 import ipaddress
 

@@ -1,7 +1,5 @@
 """PCP and NAT-PMP against mock routers on loopback that work, refuse, hang or send garbage."""
 
-from __future__ import annotations
-
 import ipaddress
 import struct
 import sys

@@ -1,7 +1,5 @@
 """Creating, renewing and removing the router's port mapping, including with unreliable routers."""
 
-from __future__ import annotations
-
 import contextlib
 import math
 import re

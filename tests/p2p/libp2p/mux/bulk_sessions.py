@@ -1,7 +1,5 @@
 """Two yamux sessions with bulk frames, connected by a real socket."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager

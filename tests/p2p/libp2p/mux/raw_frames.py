@@ -1,7 +1,5 @@
 """Drives a yamux session with raw frames."""
 
-from __future__ import annotations
-
 import trio
 import trio.testing
 

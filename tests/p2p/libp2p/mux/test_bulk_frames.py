@@ -3,8 +3,6 @@
 The clock only moves when a test moves it, so each test controls the apparent link speed.
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable
 

@@ -1,7 +1,5 @@
 """yamux against slow, silent, misbehaving and disconnected peers, with raw frames in virtual time."""
 
-from __future__ import annotations
-
 import contextlib
 import tracemalloc
 

@@ -1,7 +1,5 @@
 """Identify and ping, including untrusted and missing replies."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

@@ -1,7 +1,5 @@
 """Hosts on loopback that reach each other through a relay."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import AsyncIterator, Sequence
 from typing import Any

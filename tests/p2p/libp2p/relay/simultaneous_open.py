@@ -1,7 +1,5 @@
 """A fake TCP simultaneous open, for hole punching on loopback."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import pytest

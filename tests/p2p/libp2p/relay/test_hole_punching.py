@@ -1,7 +1,5 @@
 """DCUtR between two peers on loopback. tests/process covers real NATs."""
 
-from __future__ import annotations
-
 import contextlib
 
 import pytest

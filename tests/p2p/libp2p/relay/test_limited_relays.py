@@ -1,7 +1,5 @@
 """Renewing circuits before a relay's limit is reached, and listening through a configured relay."""
 
-from __future__ import annotations
-
 import math
 from dataclasses import replace
 

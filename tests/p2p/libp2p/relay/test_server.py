@@ -1,7 +1,5 @@
 """The relay service over real sockets: circuits, limits and refusals."""
 
-from __future__ import annotations
-
 import contextlib
 from dataclasses import replace
 from typing import Any

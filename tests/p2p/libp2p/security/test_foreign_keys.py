@@ -1,7 +1,5 @@
 """Handshakes and signatures with all libp2p key types, including malformed ones."""
 
-from __future__ import annotations
-
 import random
 from types import SimpleNamespace
 
@@ -10,7 +8,7 @@ import trio
 from cryptography.hazmat.primitives import hashes
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
-from libp2p.crypto import rsa, secp256k1
+from libp2p.crypto import rsa
 from libp2p.crypto.pb.crypto_pb2 import KeyType, PublicKey
 from libp2p.peer.id import ID
 
@@ -25,12 +23,41 @@ from gossamer.p2p.transport import PeerId, PeerInfo
 from tests.p2p.garbage import mangled
 
 
-@pytest.mark.parametrize("kind", [rsa, secp256k1])
-async def test_peer_with_other_key_type_is_authenticated(kind) -> None:
-    keys = kind.create_new_key_pair()
-    peer = PeerId(ID.from_pubkey(keys.public_key).to_base58())
+def secp256k1_keys():
+    """Return a key pair with the methods that py-libp2p calls. Its own class needs coincurve."""
+    key = ec.generate_private_key(ec.SECP256K1())
+    point = key.public_key().public_bytes(Encoding.X962, PublicFormat.CompressedPoint)
+    public = SimpleNamespace(serialize=PublicKey(key_type=KeyType.Secp256k1, data=point).SerializeToString)
+    private = SimpleNamespace(
+        sign=lambda data: key.sign(data, ec.ECDSA(hashes.SHA256())), get_public_key=lambda: public
+    )
+    return SimpleNamespace(public_key=public, private_key=private)
+
+
+def use_keys(host, keys) -> PeerId:
+    host._handshake._keys = (ID.from_pubkey(keys.public_key), keys.private_key, host._handshake._keys[2])
+    return PeerId(host._handshake._keys[0].to_base58())
+
+
+OTHER_KEYS = pytest.mark.parametrize("new_keys", [rsa.create_new_key_pair, secp256k1_keys])
+
+
+@OTHER_KEYS
+async def test_member_with_other_key_type_is_refused(new_keys) -> None:
+    async with (
+        open_libp2p(Identity.generate(), listen=["/ip4/127.0.0.1/tcp/0"]) as host,
+        open_libp2p(Identity.generate(), listen=[]) as member,
+    ):
+        peer = use_keys(host, new_keys())
+        with pytest.raises(PeerUnreachable):
+            await member.connect(PeerInfo(peer, host.local.addresses))
+        assert not member.peers()
+
+
+@OTHER_KEYS
+async def test_peer_with_other_key_type_is_authenticated(new_keys) -> None:
     async with open_libp2p(Identity.generate(), listen=["/ip4/127.0.0.1/tcp/0"]) as host:
-        host._handshake._keys = (ID.from_pubkey(keys.public_key), keys.private_key, host._handshake._keys[2])
+        peer = use_keys(host, new_keys())
         async with open_public_transport(Identity.generate()) as public:
             await public.connect(PeerInfo(peer, host.local.addresses))
             assert public.peers() == {peer}

@@ -1,7 +1,5 @@
 """Untrusted identity keys in the Noise handshake."""
 
-from __future__ import annotations
-
 import contextlib
 from typing import Any
 

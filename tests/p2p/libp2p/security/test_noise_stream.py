@@ -1,7 +1,5 @@
 """Noise framing with a fake cipher: split, batched and tampered messages."""
 
-from __future__ import annotations
-
 import pytest
 import trio
 import trio.testing

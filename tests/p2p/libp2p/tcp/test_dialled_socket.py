@@ -1,7 +1,5 @@
 """Recognizing other kinds of server from their first bytes."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

@@ -1,7 +1,5 @@
 """Classifying a link as fast from the timing of reads."""
 
-from __future__ import annotations
-
 import pytest
 
 from gossamer.p2p.libp2p.tcp.throughput import FAST_FOR_S, FRAME_S_MAX, LinkSpeed

@@ -1,7 +1,5 @@
 """What is trained for conversations with tools, reasoning and weights. Trained text is shown «like this»."""
 
-from __future__ import annotations
-
 import json
 import random
 import re
