@@ -105,9 +105,15 @@ class _Case:
         self.scales = [(FLOAT * self.blocks)() for _ in range(3)]
         self.codes = [(ctypes.c_uint8 * count)() for _ in range(3)]
         nf2, e3m0 = _byte_levels([0.45, 1.51], 2), _byte_levels([0.0, *(1 / (64 >> n) for n in range(7))], 4)
-        self.levels: list[ctypes.Array[Any]] = [nf2, nf2, e3m0]
+        self.levels = [nf2, nf2, e3m0]
         packed = [
-            Input(None, *map(ctypes.addressof, (scales, codes, levels)), len(levels) // 256)
+            Input(
+                None,
+                ctypes.addressof(scales),
+                ctypes.addressof(codes),
+                ctypes.addressof(levels),
+                len(levels) // 256,
+            )
             for scales, codes, levels in zip(self.scales, self.codes, self.levels, strict=True)
         ]
         self.inputs = (Input * 4)(*packed, Input(ctypes.addressof(self.vectors[0])))

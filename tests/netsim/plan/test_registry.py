@@ -31,7 +31,7 @@ from gossamer.netsim.scenario import (
 )
 
 SCENARIO = parse_scenario('name = "small"\nrun.name = "small"')
-FAULTS: list[type[Fault]] = list(Fault.__args__)
+FAULTS: list[type[Fault]] = list(Fault.__value__.__args__)
 
 
 def error_text(error: pytest.ExceptionInfo[ScenarioError]) -> str:

@@ -8,7 +8,9 @@ import trio
 
 from gossamer.node.daemon.network import port_mapping
 from gossamer.node.daemon.network.port_mapping import PortMapping, RouterError, UpnpRouter
-from tests.node.daemon.network.test_port_mapping import OUTSIDE, MemoryDisk
+from tests.gossip.world import MemoryDisk
+
+OUTSIDE = "45.1.2.3"
 
 
 class ComError(Exception):
