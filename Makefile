@@ -182,5 +182,5 @@ $(READY): .python-version pyproject.toml constraints.txt scripts/preflight.sh sc
 	grep -v '^torch==' constraints.txt > $(VENV)/constraints.txt
 	$(PIP) --no-warn-conflicts -c $(VENV)/constraints.txt -r $(VENV)/requirements.txt
 	$(PIP) --no-deps -c constraints.txt libp2p -e .
-	$(BIN)/python -m compileall -qq -j 0 -x '/($(RARELY_IMPORTED)|$(ONLY_FOR_DEVELOPMENT))/' $(VENV)/lib gossamer/common cli gossip netsim node p2p training || true
+	$(BIN)/python -W ignore -m compileall -qq -j 0 -x '/($(RARELY_IMPORTED)|$(ONLY_FOR_DEVELOPMENT))/' $(VENV)/lib gossamer/common cli gossip netsim node p2p training || true
 	touch $@

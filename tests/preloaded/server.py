@@ -35,7 +35,8 @@ MODULES = (
     "peft",
     "matplotlib.figure",
 )
-CLONE_NEWNET = 0x40000000
+SYS_PIDFD_OPEN = 434
+"""Portable builds of Python lack ``os.pidfd_open``."""
 
 
 def preload():
@@ -72,8 +73,9 @@ def reap_monitors():
 
 def monitor(connection, pid):
     """The pid stays taken until the caller has read the exit code, so that a late signal hits no other process."""
+    exited = ctypes.CDLL(None).syscall(SYS_PIDFD_OPEN, pid, 0)
     with contextlib.suppress(ConnectionError):
-        if connection not in select.select([connection, os.pidfd_open(pid)], [], [])[0]:
+        if connection not in select.select([connection, exited], [], [])[0]:
             end = os.waitid(os.P_PID, pid, os.WEXITED | os.WNOWAIT)
             connection.send(b"%d" % (end.si_status if end.si_code == os.CLD_EXITED else -end.si_status))
             connection.recv(1)
@@ -84,8 +86,7 @@ def monitor(connection, pid):
 def enter_network(namespace):
     if os.path.samestat(os.fstat(namespace), os.stat("/proc/self/ns/net")):
         return
-    if ctypes.CDLL(None, use_errno=True).setns(namespace, CLONE_NEWNET) != 0:
-        raise OSError(ctypes.get_errno(), "cannot enter the network namespace")
+    os.setns(namespace, os.CLONE_NEWNET)
 
 
 def show_command_line(command):

@@ -5,6 +5,8 @@ import socket
 import sys
 
 HAS_UNIX_SOCKETS = sys.platform != "win32"
+TCP_NOTSENT_LOWAT = {"linux": 25, "darwin": 0x201}.get(sys.platform)
+"""Portable builds of Python lack this name, although the system has the option."""
 UNIX_FAMILY: int = getattr(socket, "AF_UNIX", socket.AF_UNSPEC)
 
 if sys.platform == "win32":

@@ -10,10 +10,10 @@ from dataclasses import dataclass
 
 import trio
 
-from gossamer.common.system.sockets import unread_bytes
+from gossamer.common.system.sockets import TCP_NOTSENT_LOWAT, unread_bytes
 
 UNSENT_BYTES = 16 << 10
-"""trio's default limit on unsent bytes in a socket, which keeps urgent data from queueing behind bulk data."""
+"""The initial limit on unsent bytes in a socket, which keeps urgent data from queueing behind bulk data."""
 
 
 @dataclass(slots=True)
@@ -30,7 +30,8 @@ class MeteredStream(trio.abc.Stream):
         if isinstance(stream, trio.SocketStream):
             self._socket = stream.socket._sock  # type: ignore[attr-defined]
         self._awaited = 1
-        self._unsent_max = UNSENT_BYTES
+        self._unsent_max = 0
+        self.allow_unsent(UNSENT_BYTES)
 
     async def send_all(self, data: bytes | memoryview) -> None:
         """Send ``data``. A checkpoint only if it waits. All of ``data`` is counted even if sending fails."""
@@ -85,8 +86,8 @@ class MeteredStream(trio.abc.Stream):
         self._unsent_max = count
         # The socket is closed, or the option is unsupported.
         with contextlib.suppress(OSError):
-            if option := getattr(socket, "TCP_NOTSENT_LOWAT", None):
-                self._socket.setsockopt(socket.IPPROTO_TCP, option, count)
+            if TCP_NOTSENT_LOWAT:
+                self._socket.setsockopt(socket.IPPROTO_TCP, TCP_NOTSENT_LOWAT, count)
 
     def await_bytes(self, count: int) -> None:
         """Hint that the next read should wait for ``count`` bytes or the end of the connection (SO_RCVLOWAT)."""
