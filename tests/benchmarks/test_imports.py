@@ -21,7 +21,7 @@ def exists(name):
 
 
 def test_every_name_that_a_benchmark_imports_from_the_package_exists():
-    files = (ROOT / "benchmarks").rglob("*.py")
+    files = [file for file in (ROOT / "benchmarks").rglob("*.py") if "node_modules" not in file.parts]
     names = {name for file in files for name in imported_names(file.read_text("utf-8"))}
     assert len(names) > 100
     assert sorted(name for name in names if not exists(name)) == []
