@@ -9,6 +9,7 @@ from msgspec.structs import replace
 from benchmarks.memory.models import MODELS, SMOLLM2_360M, continued_pretraining_spec
 from benchmarks.throughput.pretraining_estimate import SizedRun
 from gossamer.training.devices import pinning
+from gossamer.training.inner import language_task
 from gossamer.training.models.formats.four_bit import Linear4bit
 from gossamer.training.models.forward.packed_attention import Documents
 from gossamer.training.one_byte.calibration import calibrate
@@ -131,14 +132,16 @@ def test_one_byte_mode(tmp_path):
 
 
 @pytest.mark.parametrize("left_behind", ["weight", "targets"])
-def test_a_tensor_that_is_left_on_the_cpu_fails(tmp_path, left_behind):
+def test_a_tensor_that_is_left_on_the_cpu_fails(tmp_path, monkeypatch, left_behind):
     member = member_of(fine_tuning(), SMOLLM2_360M | {"num_hidden_layers": 2}, tmp_path)
     task = member.trainer.task
     if left_behind == "weight":
         norm = task.model.model.norm
         norm.weight = torch.nn.Parameter(norm.weight.cpu(), requires_grad=False)
     else:
-        tensors = task._tensors
-        task._tensors = lambda packed: (tensors(packed)[0], tensors(packed)[1].cpu())
+        tensors = language_task.packed_batch
+        monkeypatch.setattr(
+            language_task, "packed_batch", lambda *given: (tensors(*given)[0], tensors(*given)[1].cpu())
+        )
     with pytest.raises(RuntimeError, match="same device"):
         member.train_and_merge()
