@@ -11,7 +11,7 @@ from gossamer.common.system import shell
 TRANSFORMERS = "transformers>=5.23,<5.28"
 LIBRARIES = (
     "accelerate>=1.16,<1.17",
-    "datasets>=4.4,<5.4",
+    "datasets>=5.2,<5.4",
     "gguf>=0.19,<0.20",
     "huggingface_hub>=1.31,<2.11",
     "jinja2>=3.1.6,<3.2",
@@ -21,7 +21,7 @@ LIBRARIES = (
     TRANSFORMERS,
 )
 BITSANDBYTES = "bitsandbytes>=0.51,<0.52"
-TORCH = "torch>=2.9,<2.17"
+TORCH = "torch>=2.10,<2.17"
 
 INSTALL = shell.join(["pip", "install", *LIBRARIES])
 """Lists the packages by name. ``pip install gossamer[huggingface]`` would resolve all dependencies again, fail on the
