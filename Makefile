@@ -80,7 +80,7 @@ test-windows: $(READY) wheels  ## the platform tests, a mixed swarm, a testnet a
 	WINE_FOLDER=$(WINE_FOLDER) $(PYTEST) -rP tests/windows
 
 # Run the unit and callback tests in a separate environment with the oldest or newest versions that pyproject.toml allows.
-# torch is large, so test-lowest uses the pinned version. To choose one: make test-lowest TORCH=2.10.0
+# torch is large, so test-lowest uses the pinned version. To choose one: make test-lowest TORCH=2.14.1
 test-lowest: RESOLUTION := lowest-direct
 test-newest: RESOLUTION := highest
 test-lowest: TORCH ?= $(shell $(PYTHON) -B -c 'from training.devices.torch_builds import TORCH; print(TORCH)')

@@ -93,8 +93,7 @@ def test_script_covers_the_dependencies_of_libp2p() -> None:
 def test_install_hint_lists_the_huggingface_extra() -> None:
     command, verb, *named = shlex.split(INSTALL)
     assert (command, verb) == ("pip", "install")
-    on_macs = "torch>=2.14,<2.17; sys_platform == 'darwin'"
-    assert {*named, TORCH, on_macs, f"{BITSANDBYTES}; sys_platform != 'darwin'"} == set(EXTRAS["huggingface"])
+    assert {*named, TORCH, f"{BITSANDBYTES}; sys_platform != 'darwin'"} == set(EXTRAS["huggingface"])
     assert EXTRAS["4bit"] == [BITSANDBYTES]
 
 

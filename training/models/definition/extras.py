@@ -21,7 +21,7 @@ LIBRARIES = (
     TRANSFORMERS,
 )
 BITSANDBYTES = "bitsandbytes>=0.51,<0.52"
-TORCH = "torch>=2.10,<2.17"
+TORCH = "torch>=2.14,<2.17"
 
 INSTALL = shell.join(["pip", "install", *LIBRARIES])
 """Lists the packages by name. ``pip install gossamer[huggingface]`` would resolve all dependencies again, fail on the
