@@ -17,7 +17,7 @@ CRASHES = "echo no C compiler >&2; exit 1"
 @pytest.mark.parametrize(
     ("program", "versions", "level", "text"),
     [
-        (WORKS, {"torch": "2.13.0+cu126"}, "ok", "in bf16 and in nf4"),
+        (WORKS, {"torch": "2.14.1+cu126"}, "ok", "in bf16 and in nf4"),
         (WORKS, {"transformers": "5.99.0"}, "ok", "newer than tested: transformers 5.99.0"),
         (CRASHES, {"transformers": "5.99.0"}, "warn", "pip install 'transformers>="),
         (CRASHES, {}, "fail", "no C compiler"),
