@@ -138,14 +138,13 @@ def install_packages(site: Path, scratch: Path, tools: Path) -> None:
     listed = run(sys.executable, CHECKOUT / "scripts/requirements.py", "dev").splitlines()
     requirements = scratch / "requirements.txt"
     requirements.write_text("\n".join(each for each in listed if not each.startswith(UNUSED)))
-    excluded = scratch / "excluded.txt"
-    excluded.write_text("coincurve\nminiupnpc")
-    run(
+    command = (
         *(tools / "uv", "pip", "install", "--no-config", "--no-cache", "--python", sys.executable),
         *("--python-platform", "x86_64-pc-windows-msvc", "--python-version", PYTHON_VERSION),
-        *("--target", site, "--constraints", CHECKOUT / "constraints.txt", "--requirements", requirements),
-        *("--excludes", excluded, "libp2p"),
+        *("--target", site, "--constraints", CHECKOUT / "constraints.txt"),
     )
+    run(*command, "--requirements", requirements)
+    run(*command, "--no-deps", "libp2p")
     shutil.copy(HERE / "trio_on_wine.py", site)
     (site / "trio_on_wine.pth").write_text("import trio_on_wine\n")
 
