@@ -1,0 +1,154 @@
+"""The runs of version 0.7.0 (d9256127, recipe 6) resume in place. All were stopped cleanly, midway.
+
+* ``teach-a`` and ``teach-b`` train adapters and rows on shared records, with sentence pairs, a replay and a best merge.
+  The first holds the base model in 4 bits, and the second joined with a ticket.
+* ``public-a`` is the steward of a run for strangers, and has blocked a peer. ``public-b`` is a volunteer.
+* ``epsilon-a`` trains alone with ``--epsilon 3``.
+"""
+
+from pathlib import Path
+from typing import NamedTuple
+
+import msgspec
+import pytest
+import torch
+import trio
+from safetensors import safe_open
+from safetensors.torch import load, load_file
+
+from gossamer.cli.main import main
+from gossamer.node.home.disk import LocalDisk
+from gossamer.node.home.folder import Home
+from gossamer.node.model.last_result import stored_pretrained
+from gossamer.node.runs.past_runs import past_run
+from gossamer.node.runs.trained_precision import trained_precision
+from gossamer.node.state.checkpoints import Checkpoints
+from gossamer.node.trainer.building import TrainerBuilder
+from gossamer.node.trainer.protocol import Prepare
+from gossamer.p2p.identity.keys import Identity
+from gossamer.training.privacy.ledger import Ledger
+from gossamer.training.spec.run_spec import canonical_bytes
+from tests.compatibility.stored_homes import ANY_PORT, digest_of, node, off_hours, status_when
+from tests.compatibility.stored_homes import unpack as unpack
+
+pytestmark = [pytest.mark.system, pytest.mark.usefixtures("preloaded")]
+
+
+class Stored(NamedTuple):
+    run: str
+    merged: str
+    """The digest of the exported adapters."""
+    step: int
+
+
+RELEASE = "d9256127"
+BLOCKED = "12D3KooWDpJ7As7BWAwRMfu1VU2WCqNjvq387JEYKDBj4kx6nXTN"
+STORED = {
+    "teach-a": Stored("e0d9d227ca8bce62", "ea97bf702371a96c", 82),
+    "teach-b": Stored("e0d9d227ca8bce62", "ea97bf702371a96c", 123),
+    "public-a": Stored("8da30926b3beaf04", "9066c2e4965996ce", 123),
+    "public-b": Stored("8da30926b3beaf04", "9066c2e4965996ce", 138),
+    "epsilon-a": Stored("7014361b2638cb1c", "0dcb5360c33bc530", 42),
+}
+
+
+def folder_of(name):
+    return Path("home", "runs", STORED[name].run).absolute()
+
+
+@pytest.fixture
+def resume(monkeypatch):
+    """A function that returns the trainer of ``gossamer run``, built in this process, at its stored checkpoint."""
+    starts = []
+    monkeypatch.setattr("gossamer.cli.commands.launch.serve", lambda start, *_: starts.append(start))
+
+    def run(name):
+        assert main(["run", "--home", "home", "--no-public"]) == 0
+        start, folder = starts.pop(), folder_of(name)
+        assert start.run_id.hex()[:16] == STORED[name].run
+        past, peer = past_run(start.home, start.run_id), Identity.load(start.home.identity_file).peer
+        setup = Prepare(canonical_bytes(past.spec), start.config, start.home.data_folder, folder, peer)
+        builder = TrainerBuilder(setup, lambda _: None)
+        builder.check()
+        builder.plan(trio.run(stored_pretrained, start.home, past))
+        trainer = builder.build(folder / "base")
+
+        checkpoint = trio.run(Checkpoints(LocalDisk(folder)).load)
+        assert checkpoint.account is not None
+        trainer.load(checkpoint.state)
+        assert trainer.step == STORED[name].step
+        torch.testing.assert_close(load(trainer.save()), load_file(folder / checkpoint.path), rtol=0, atol=0)
+        with safe_open(folder / checkpoint.path, "pt") as file:
+            place = msgspec.json.decode(file.metadata()["reading"], type=type(reading := trainer.reading()))
+        assert (reading.digest, reading.positions) == (place.digest, place.positions)
+        return trainer
+
+    return run
+
+
+def assert_trains_on(trainer):
+    step, before = trainer.step, load(trainer.save())
+    trainer.run_slice(1)
+    assert (trainer.step, trainer.dropped.count) == (step + 1, 0)
+    after = load(trainer.save())
+    changed = {name for name in before if not torch.equal(before[name], after[name])}
+    assert changed > {"weights"}, "the optimizer's state moves too"
+
+
+def exported(ask, which):
+    ask("export", "--which", which, "--out", which)
+    return digest_of(load_file(f"{which}/adapter_model.safetensors"))
+
+
+@pytest.mark.parametrize(("name", "precision"), [("teach-a", "nf4"), ("teach-b", "fp32")])
+def test_a_taught_model_keeps_all_that_it_trains_with(unpack, ask, resume, name, precision):
+    if precision == "nf4":
+        pytest.importorskip("bitsandbytes")
+    unpack(RELEASE, name)
+    assert (exported(ask, "merged"), exported(ask, "best")) == (STORED[name].merged, "841e83522e298f97")
+    assert trained_precision(folder_of(name), "cpu") == precision
+    Path("prose.jsonl").unlink()  # The shared records must suffice.
+
+    trainer = resume(name)
+    assert trainer.task.base_precision == precision
+    pairs = [tuple(line.split("\t")) for line in Path("pairs.tsv").read_text().splitlines()[1:]]
+    assert trainer.task.pairs == pairs
+    pool = load_file(folder_of(name) / "replay" / "0.safetensors")["tokens"]
+    assert trainer.replay.pool.tokens == pool.numel() > 0
+    replayed = [each for step in range(10) for each in trainer.replay.sequences(step)]
+    assert replayed
+    assert all(each.tokens[0].tolist() in pool.tolist() for each in replayed)
+    assert_trains_on(trainer)
+
+
+@pytest.mark.parametrize("name", ["public-a", "public-b"])
+def test_a_public_run_trains_on(unpack, ask, resume, name):
+    unpack(RELEASE, name)
+    assert exported(ask, "merged") == STORED[name].merged
+    assert_trains_on(resume(name))
+
+
+@pytest.mark.parametrize("name", ["public-a", "public-b"])
+def test_the_stranger_stays_blocked(unpack, ask, name):
+    unpack(RELEASE, name)
+    (folder_of(name) / "dht_nodes.json").unlink()  # It names a port that is not this test's.
+    with node(*ANY_PORT, *off_hours(), "--no-public") as process:
+        status = status_when(ask, process, lambda now: now["phase"] == "paused")
+    assert (status["run_id"][:16], status["step"]) == (STORED[name].run, STORED[name].step)
+    assert status["stewards"]["blocked"] == [BLOCKED]
+
+
+def test_the_ledger_goes_on_from_the_spent_budget(unpack, ask, resume):
+    unpack(RELEASE, "epsilon-a")
+    assert exported(ask, "merged") == STORED["epsilon-a"].merged
+    ledger, run = Ledger(Path("home/privacy")), Home.at(Path("home")).last_run()
+    stored = ledger.spent(run)
+    assert (stored.epsilon, stored.epsilon_max, stored.steps) == (pytest.approx(1.92, abs=0.005), 3, 42)
+
+    trainer = resume("epsilon-a")
+    # The stored bound covers the steps up to the next report. A restart counts only the 42 that were taken.
+    assert trainer.privacy.epsilon == pytest.approx(1.874, abs=0.005)
+    assert_trains_on(trainer)
+    spent = ledger.spent(run)
+    assert (spent.epsilon_max, spent.steps) == (3, 43)
+    assert stored.epsilon <= spent.epsilon < 2
