@@ -20,6 +20,7 @@ from gossamer.training.inner.memory.memory_estimate import memory_needed
 from gossamer.training.inner.memory.memory_plan import FitError
 from gossamer.training.inner.planner import plan_memory
 from gossamer.training.inner.workload import Workload
+from gossamer.training.models.formats.table import label_of
 
 GIB = 1 << 30
 PAGE = Path(__file__).parents[2] / "docs" / "HARDWARE.md"
@@ -32,7 +33,7 @@ FULLY_TUNED = {"SmolLM2-360M": SMOLLM2_360M, "Qwen3-0.6B": MODELS["Qwen3-0.6B"]}
 
 def card(size_gb: int) -> DeviceCapabilities:
     free = size_gb * GIB - RESERVED_BYTES
-    return DeviceCapabilities("cuda", free, fast_bf16=True, fast_4bit=True, host_memory=FREE_RAM_BYTES)
+    return DeviceCapabilities("cuda", free, fast_bf16=True, fast_integers=True, host_memory=FREE_RAM_BYTES)
 
 
 def table() -> str:
@@ -60,7 +61,7 @@ def _cell(machine: DeviceCapabilities, work: Workload) -> str:
         plan = plan_memory(machine, work)
     except FitError:
         return "No"
-    dtype = "4 bits" if plan.base_dtype == "nf4" else plan.base_dtype
+    dtype = label_of(plan.base_dtype)
     if not plan.stream_from:
         return f"{dtype}, {memory_needed(machine, work, plan) / GIB:.1f} GiB"
     share = 1 - plan.resident_layers / len(work.layers)

@@ -28,7 +28,8 @@ from gossamer.training.inner.trainer import Trainer
 from gossamer.training.models import huggingface
 from gossamer.training.models.adapters import lora, token_deltas
 from gossamer.training.models.definition.host_tables import lookup_tables
-from gossamer.training.models.formats.four_bit import Linear4bit
+from gossamer.training.models.formats.frozen_linear import FrozenLinear
+from gossamer.training.models.formats.table import FORMATS
 from gossamer.training.models.forward import packed_attention
 from gossamer.training.models.forward.output_head import OutputHead
 from gossamer.training.models.forward.packed_inputs import PackedInputs, take_packed_inputs
@@ -155,9 +156,9 @@ def _meta_model(config: dict[str, Any], spec: HuggingFaceSpec, plan: MemoryPlan)
     model = huggingface.build(json.dumps(config), torch.device("meta")).eval()
     for parameter in model.parameters():
         parameter.data = parameter.data.to(torch.float32 if plan.base_dtype == "fp32" else torch.bfloat16)
-    if plan.base_dtype == "nf4":
+    if plan.is_quantized:
         for path, layer in list(lora.linear_layers(model)):
-            model.set_submodule(path, Linear4bit(layer, None))
+            model.set_submodule(path, FrozenLinear.replacing(layer, FORMATS[plan.base_dtype]))
     if spec.lora is not UNSET:
         lora.add_adapters(model, spec.lora, seed=0)
     return model

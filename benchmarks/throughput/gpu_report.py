@@ -1,4 +1,4 @@
-"""Runs the device tests on this machine's GPU, and compares the trainer's speed with a plain loop and with TRL.
+"""Runs the device tests on this machine's GPU, and compares the trainer's speed with a plain loop, TRL and Unsloth.
 
     make test-gpu    # runs gossamer doctor --gpu first
 
@@ -20,7 +20,7 @@ import torch
 import transformers
 
 from benchmarks.harness import ratios
-from benchmarks.throughput import rival
+from benchmarks.throughput import rival, teaching
 from benchmarks.throughput.on_device import GPT2, compare
 from benchmarks.throughput.random_llama import LlamaShape, write_llama
 from gossamer.common.errors import GossamerError
@@ -48,6 +48,9 @@ def main(test_paths: Sequence[str]) -> int:
     _line("packages", f"trl {version('trl')}")
     results = [_run_tests(test_paths), *(_measure_speed(device, adapters) for adapters in (True, False))]
     results.append(_compare_with_trl(device))
+    if device.type == "cuda" and teaching.has_unsloth():
+        release_unused_models(device)
+        teaching.main([])
     return int(not all(results))
 
 

@@ -15,7 +15,7 @@ from msgspec.structs import replace
 from benchmarks.memory import cards
 from benchmarks.memory.fake_trace import traced_peak
 from benchmarks.memory.models import workload_for
-from benchmarks.throughput.roofline import BANDWIDTH_SHARE, PRODUCT_SHARE, RTX_3060, RTX_4090, Card, Roofline
+from benchmarks.throughput.roofline import RTX_3060, RTX_4090, Card, Roofline
 from gossamer.node.gpu_report.synthetic import pretraining_spec
 from gossamer.node.home.config import NodeConfig
 from gossamer.node.planning.model_sizes import member_needs
@@ -62,14 +62,7 @@ def tokens_per_s(card: Card = RTX_4090, size: int = README_SIZE, *, is_compiled:
 
 def estimated_speed(work: Workload, card: Card, *, is_compiled: bool) -> float:
     """Return the planner's tokens per second, with assumed rates in place of those that it would measure."""
-    cost = step_cost(
-        work,
-        plan_memory(cards.card(card.size_gb), work),
-        PRODUCT_SHARE * card.operations_per_s,
-        float("inf"),
-        memory_bytes_per_s=BANDWIDTH_SHARE * card.bytes_per_s,
-        is_compiled=is_compiled,
-    )
+    cost = step_cost(work, plan_memory(cards.card(card.size_gb), work), card.rates, is_compiled=is_compiled)
     return cost.tokens / cost.total_s
 
 

@@ -71,7 +71,7 @@ def compare(base: Path, device: str, *, rounds: int, steps: int) -> Comparison:
     """Raises RuntimeError if a trainer fails, or if the first losses show that the two do different work."""
     spec = _spec(base, accelerated=resolve_device(device).type != "cpu")
     plan = plan_execution(NodeConfig(device=device), spec, Pretrained.read(base).config)
-    if plan is None or plan.stream_from or plan.base_dtype == "nf4":
+    if plan is None or plan.stream_from or plan.is_quantized:
         raise RuntimeError("the comparison needs a model that fits on the device in 16 bits")
     with tempfile.TemporaryDirectory() as name:
         folder = Path(name)

@@ -32,6 +32,7 @@ if TYPE_CHECKING:
     from gossamer.node.model.export_request import Export
     from gossamer.node.runs.past_runs import PastRun
     from gossamer.training.inner.document_losses import BaseLosses
+    from gossamer.training.models.formats.table import BaseDtype
     from gossamer.training.spec.run_spec import RunSpec
 
 EXPORT_TIMEOUT_S = 3600.0
@@ -297,12 +298,12 @@ def _export_stored(common: CommandContext, request: Export, run: PastRun, reason
 
     from gossamer.node.model.last_result import export_last
 
-    async def compare_bases(weights: Mapping[str, Tensor]) -> BaseLosses:
+    async def compare_bases(dtype: BaseDtype, weights: Mapping[str, Tensor]) -> BaseLosses:
         from gossamer.node.runs.run_options import load_run_config
         from gossamer.node.trainer.stored_evaluation import compare_stored_bases
 
         config = load_run_config(home, run.id, os.environ, {}).config
-        return await compare_stored_bases(home, run, config, weights)
+        return await compare_stored_bases(home, run, config, dtype, weights)
 
     home, total = common.home, run.spec.train.steps
     text = f"{reason}: exporting {run.spec.name} from disk"

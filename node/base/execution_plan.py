@@ -1,6 +1,9 @@
 """Chooses how to run a model on this machine, given the node's settings."""
 
 import contextlib
+import functools
+import math
+from collections.abc import Callable
 from dataclasses import replace
 from pathlib import Path
 
@@ -15,13 +18,19 @@ from gossamer.training.devices import speed
 from gossamer.training.devices.capabilities import DeviceCapabilities, detect_capabilities
 from gossamer.training.devices.selection import resolve_device
 from gossamer.training.inner.memory.memory_plan import FitError, MemoryPlan
-from gossamer.training.inner.planner import Preferences, plan_memory
+from gossamer.training.inner.planner import Preferences, may_quantize, plan_memory
 from gossamer.training.inner.precision import HALF_DTYPES
-from gossamer.training.inner.step_cost import StepCost, describe_cost, disk_too_slow, is_itemized, step_cost
+from gossamer.training.inner.step_cost import StepCost, describe_cost, disk_too_slow, step_cost
 from gossamer.training.inner.workload import Workload, workload_of
-from gossamer.training.models.tuning.tuned_model import BaseDtype
+from gossamer.training.models.formats.format_check import relative_speed, with_measured_formats, works_on
+from gossamer.training.models.formats.table import FORMATS, BaseDtype, dtype_of
 from gossamer.training.spec.models import HuggingFaceSpec
 from gossamer.training.spec.run_spec import RunSpec
+
+COMPILED_RUN_S_MIN = 6 * 3600.0
+"""Compiling and checking take a few minutes, which a gain of 2% repays in this time."""
+COMPILED_PARAMETERS_MIN = 10**7
+"""Smaller models are for trying things out, where a quick start matters more."""
 
 log = structlog.get_logger()
 
@@ -44,7 +53,10 @@ def plan_execution(
     if work is None:
         return None
     device = resolve_device(config.device)
-    plan = plan_within_settings(config, spec, work, machine or detect_capabilities(device), earlier)
+    machine = machine or detect_capabilities(device)
+    if work.frozen:
+        config, machine = _with_working_format(config, device), _with_rates(machine, device, work, earlier)
+    plan = plan_within_settings(config, spec, work, machine, earlier)
     if not plan.stream_from:
         return plan
     folder = config.base_path or _cached_weights(spec) or download_folder or hub.cache_folder()
@@ -58,6 +70,30 @@ def plan_execution(
             return plan_execution(lighter, spec, model, download_folder, machine, earlier)
         raise disk_too_slow(cost, bytes_per_s, folder)
     return replace(plan, summary=f"{plan.summary}; {describe_cost(cost, work, plan, bytes_per_s)}")
+
+
+def _with_working_format(config: NodeConfig, device: torch.device) -> NodeConfig:
+    chosen = dtype_of(config.base_precision)
+    if chosen is None or chosen not in FORMATS or works_on(chosen, device):
+        return config
+    return msgspec.structs.replace(config, base_precision="auto")
+
+
+def _with_rates(
+    machine: DeviceCapabilities, device: torch.device, work: Workload, earlier: BaseDtype | None
+) -> DeviceCapabilities:
+    """Measure a GPU for which the planner has forms to compare."""
+    if device.type != "cuda" or not may_quantize(machine, work, earlier):
+        return machine
+    with contextlib.suppress(torch.OutOfMemoryError):  # The card is full, which the plan reports.
+        dtype = torch.bfloat16 if machine.fast_bf16 else torch.float16 if machine.fast_fp16 else torch.float32
+        machine = replace(machine, rates=_gpu_rates(device, dtype))
+    return with_measured_formats(machine, device)
+
+
+@functools.cache
+def _gpu_rates(device: torch.device, dtype: torch.dtype) -> speed.Rates:
+    return speed.measure_rates(device, dtype, uploads=True)
 
 
 def plan_for_founder(config: NodeConfig, spec: RunSpec, model: str) -> MemoryPlan | None:
@@ -96,6 +132,7 @@ def plan_within_settings(
         base_streaming=config.base_streaming,
         checkpoint_activations=config.checkpoint_activations,
         fast_paths=config.fast_paths and not spec.privacy,
+        compiles=_expects_compilation(config, spec, work, machine),
         can_be_keeper=_is_existing_run(spec, config),
         earlier_dtype=earlier,
     )
@@ -105,6 +142,23 @@ def plan_within_settings(
         with contextlib.suppress(FitError):
             return plan_memory(machine, work, preferences)
     return plan_memory(machine, work, replace(preferences, forward_only=True, fast_paths=False))
+
+
+def wants_compilation(config: NodeConfig, work: Workload, run_s: Callable[[], float]) -> bool:
+    """Return whether a run whose layers are resident tries to compile them. ``run_s`` gives its uncompiled length."""
+    if config.compile is not None:
+        return config.compile
+    is_large = work.pretrained and work.parameters >= COMPILED_PARAMETERS_MIN
+    return config.fast_paths and is_large and run_s() >= COMPILED_RUN_S_MIN
+
+
+def _expects_compilation(
+    config: NodeConfig, spec: RunSpec, work: Workload, machine: DeviceCapabilities
+) -> bool:
+    plain = MemoryPlan("bf16", "bf16", rows=work.batch)
+    return not (spec.one_byte or spec.privacy) and wants_compilation(
+        config, work, lambda: spec.train.steps * step_cost(work, plain, machine.rates).total_s
+    )
 
 
 def memory_hardship(config: NodeConfig, spec: RunSpec, work: Workload) -> int:
@@ -126,26 +180,17 @@ def measure_cost(
     work: Workload, plan: MemoryPlan, device: torch.device, folder: Path | None, *, is_compiled: bool = False
 ) -> tuple[StepCost, float | None]:
     """Predict a step from brief measurements. Also return the speed at which streamed layers arrive, if it is known."""
-    operations_per_s = speed.operations_per_s(
-        device, HALF_DTYPES[plan.autocast] if plan.autocast else torch.float32
-    )
-    bytes_per_s = None
-    if plan.stream_from == "ram":
-        bytes_per_s = speed.upload_bytes_per_s(device)
-    elif plan.stream_from == "disk" and folder is not None:
+    dtype = HALF_DTYPES[plan.autocast] if plan.autocast else torch.float32
+    rates = speed.measure_rates(device, dtype, uploads=plan.stream_from == "ram" or plan.state_on_host)
+    if plan.is_quantized and device.type == "cuda":
+        rates = replace(rates, formats={plan.base_dtype: relative_speed(plan.base_dtype, device)})
+    bytes_per_s = rates.upload_bytes_per_s if plan.stream_from == "ram" else None
+    if plan.stream_from == "disk" and folder is not None:
         try:
             bytes_per_s = speed.read_bytes_per_s(folder)
         except OSError as error:
             log.warning("cannot measure the disk, so the cost of streaming is unknown", reason=str(error))
-    cost = step_cost(
-        work,
-        plan,
-        operations_per_s,
-        bytes_per_s or float("inf"),
-        speed.operator_s(device),
-        memory_bytes_per_s=speed.memory_bytes_per_s(device) if is_itemized(work, plan) else None,
-        is_compiled=is_compiled,
-    )
+    cost = step_cost(work, plan, rates, read_bytes_per_s=bytes_per_s or math.inf, is_compiled=is_compiled)
     return cost, bytes_per_s
 
 

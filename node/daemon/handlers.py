@@ -41,15 +41,15 @@ from gossamer.node.history.training_record import training_record
 from gossamer.node.mode import Mode, chosen_best_of
 from gossamer.node.model.choosing import choose_merge, choose_weights
 from gossamer.node.model.export_request import Export
-from gossamer.node.model.four_bit_base import choose_base
 from gossamer.node.model.requests import CompareBases, MeasureLoss, ScoreSample, WriteExport, evaluation_reply
 from gossamer.node.model.results import with_result
+from gossamer.node.model.rounded_base import choose_base
 from gossamer.node.model.weights import ModelKind
 from gossamer.node.node import Node
 from gossamer.node.peers import stewards
 from gossamer.node.progress.pause import check_pausable, check_trains
 from gossamer.node.result.score_table import Scored, ScoreRow, score_rows
-from gossamer.node.runs.trained_precision import has_rounded_base
+from gossamer.node.runs.trained_precision import rounding_of_base
 from gossamer.node.status import (
     FinishVotes,
     LogStatus,
@@ -203,11 +203,11 @@ class NodeHandlers(ContactHandlers):
         provenance = with_result(
             provenance, weights.hash, self._node.spec, measurements, self._recorder.history
         )
-        if request.merges_adapters(spec := self._node.spec) and await in_thread(
-            has_rounded_base, self._run_folder
+        if request.merges_adapters(spec := self._node.spec) and (
+            dtype := await in_thread(rounding_of_base, self._run_folder)
         ):
             measure = partial(self._model.ask, CompareBases(), BaseLosses, weights.tensors)
-            provenance = dataclasses.replace(provenance, four_bit=await choose_base(spec, measure))
+            provenance = dataclasses.replace(provenance, rounded_base=await choose_base(spec, dtype, measure))
         write = WriteExport(request, weights.hash, provenance, record, list(base))
         return await self._model.ask(write, dict[str, Any], weights.tensors)
 

@@ -11,6 +11,7 @@ from gossamer.training.devices.allocator import release_unused_models
 from gossamer.training.devices.capabilities import detect_capabilities
 from gossamer.training.inner.memory.memory_plan import FitError
 from gossamer.training.inner.planner import Preferences
+from gossamer.training.models.formats.table import label_of, setting_of, speeds_on
 
 FREE_THE_GPU = "stop the node and other programs that use the GPU, and repeat the command"
 
@@ -18,8 +19,8 @@ FREE_THE_GPU = "stop the node and other programs that use the GPU, and repeat th
 def adapter_forms(device: torch.device) -> Iterator[tuple[str, Preferences]]:
     machine = detect_capabilities(device)
     yield "adapters", Preferences()
-    if machine.fast_4bit:
-        yield "adapters on 4 bits", Preferences(base_precision="4bit")
+    for dtype in speeds_on(machine):
+        yield f"adapters on {label_of(dtype)}", Preferences(base_precision=setting_of(dtype))
     yield "streamed layers", Preferences(base_streaming="disk" if machine.shares_system_memory else "ram")
 
 

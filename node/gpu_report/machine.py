@@ -13,6 +13,8 @@ from gossamer.node.version import VERSION
 from gossamer.training.devices import speed
 from gossamer.training.devices.capabilities import detect_capabilities
 from gossamer.training.devices.torch_builds import find_gpus
+from gossamer.training.models.formats.format_check import with_measured_formats
+from gossamer.training.models.formats.table import label_of, speeds_on
 
 LIBRARIES = ("transformers", "peft", "bitsandbytes", "triton", "triton-windows")
 GIB = 1 << 30
@@ -38,6 +40,8 @@ def describe_machine(device: torch.device) -> Iterator[Line]:
     if bytes_per_s := speed.memory_bytes_per_s(device):
         upload = speed.upload_bytes_per_s(device)
         yield Line(f"{bytes_per_s / 1e9:,.0f} GB/s in its memory, and {upload / 1e9:,.1f} GB/s from the host")
+    for name, relative in speeds_on(with_measured_formats(found, device)).items():
+        yield Line(f"frozen layers in {label_of(name)}: {relative:.2f} times the speed of {steps}")
 
 
 def _versions() -> Iterator[str]:

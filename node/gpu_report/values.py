@@ -17,8 +17,8 @@ from gossamer.training.devices.capabilities import detect_capabilities
 from gossamer.training.inner.compilation import DEPTH_SLACK
 from gossamer.training.inner.memory.memory_plan import MemoryPlan
 from gossamer.training.inner.planner import Preferences, plan_memory
+from gossamer.training.models.formats.table import FLOATS, FORMATS, BaseDtype
 from gossamer.training.models.sized_model import Shape
-from gossamer.training.models.tuning.tuned_model import BaseDtype
 from gossamer.training.one_byte.byte_code import rate_units
 from gossamer.training.one_byte.directions import KeySequence
 from gossamer.training.one_byte.integer_state import IntegerState, Move
@@ -31,9 +31,8 @@ CONTEXT, BATCH = 256, 2
 NOISE = 0.02
 """Added to the initial weights, because half of the adapters start at zero, which would hide faults."""
 PROBES, PROBED_WEIGHTS = 100, 10_000
-DTYPES = {"fp32": torch.float32, "fp16": torch.float16, "bf16": torch.bfloat16, "nf4": torch.bfloat16}
-LIMITS = {name: DEPTH_SLACK * TOLERANCES[dtype] for name, dtype in DTYPES.items()}
-"""The largest relative errors. A 4-bit model is compared with the same on the CPU, and its other layers are bf16."""
+LIMITS = {name: DEPTH_SLACK * TOLERANCES[FLOATS.get(name, torch.bfloat16)] for name in (*FLOATS, *FORMATS)}
+"""The largest relative errors. A quantized model, which computes in bf16, is compared with the same on the CPU."""
 
 CPU = torch.device("cpu")
 
@@ -55,9 +54,9 @@ def _small_run(spec: RunSpec, folder: Path) -> SyntheticRun:
 
 def _compare_step(run: SyntheticRun, device: torch.device, preferences: Preferences) -> Line:
     plan = plan_memory(detect_capabilities(device), run.work, preferences)
-    base_dtype: BaseDtype = "nf4" if plan.base_dtype == "nf4" else "fp32"
+    base_dtype: BaseDtype = plan.base_dtype if plan.is_quantized else "fp32"
     plain = dataclasses.replace(
-        plan, base_dtype=base_dtype, autocast=None, stream_from=None, fast_paths=False
+        plan, base_dtype=base_dtype, autocast=None, stream_from=None, fast_paths=False, state_on_host=False
     )
     actual, expected = _results(run, device, plan), _results(run, CPU, plain)
     errors = {name: float((actual[name] - value).norm() / value.norm()) for name, value in expected.items()}

@@ -315,11 +315,11 @@ class NodeConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
         ),
     ] = None
     base_precision: Annotated[
-        Literal["auto", "fp32", "bf16", "4bit"],
+        Literal["auto", "fp32", "bf16", "8bit", "4bit"],
         _about(
-            "Precision of the frozen base model in LoRA runs. auto uses bf16 or"
-            " fp16 if the device is fast in it, bf16 on any GPU if fp32 does not fit, and 4bit on an NVIDIA GPU if"
-            " that does not fit either. 4bit needs bitsandbytes."
+            "Precision of the frozen base model in LoRA runs. auto uses bf16 or fp16 if the device is fast in it,"
+            " bf16 on any GPU if fp32 does not fit, and 8bit on an RTX 30 or later if that is faster or nothing larger"
+            " fits. It uses 4bit, which needs bitsandbytes, on an NVIDIA or AMD GPU where neither fits."
         ),
     ] = "auto"
     base_streaming: Annotated[

@@ -18,7 +18,7 @@ from gossamer.node.model.answering import (
 from gossamer.node.model.chat_request import Chat, ChatPart, ChatReply
 from gossamer.node.model.choosing import choose_weights
 from gossamer.node.model.last_result import stored_initial_weights, stored_pretrained
-from gossamer.node.model.named_models import BASE_DTYPES, NamedModel, check_has_adapters
+from gossamer.node.model.named_models import NamedModel, check_has_adapters
 from gossamer.node.model.stored_weights import stored_weights
 from gossamer.node.model.weights import ModelKind
 from gossamer.node.runs.past_runs import PastRun
@@ -26,12 +26,12 @@ from gossamer.node.runs.stored_run import StoredRun
 from gossamer.node.runs.trained_data import read_trained_data
 from gossamer.node.runs.trained_precision import trained_precision
 from gossamer.training.chat.decoding import Decoder, with_weights
-from gossamer.training.chat.memory import choose_frozen_base
+from gossamer.training.chat.memory import frozen_base_on
 from gossamer.training.chat.prompts import ChatFormat
-from gossamer.training.devices.capabilities import detect_capabilities
 from gossamer.training.devices.selection import resolve_device
 from gossamer.training.layout import ParameterLayout
 from gossamer.training.models.description import as_trained, with_template_marked
+from gossamer.training.models.formats.table import dtype_of
 from gossamer.training.models.tuning.learned_template import chats_after, has_learned_template
 from gossamer.training.models.tuning.tuned_model import TunedModel
 from gossamer.training.spec.models import HuggingFaceSpec
@@ -90,14 +90,14 @@ async def load_last_result(
     if must_chat:
         check_template(chat_format)
     target = resolve_device(config.device)
-    dtype = BASE_DTYPES.get(config.base_precision) or trained_precision(home.run_folder(run.id), target.type)
+    dtype = dtype_of(config.base_precision) or trained_precision(home.run_folder(run.id), target.type)
     tuned = TunedModel(
         run.spec,
         pretrained,
         chat_format.template,
         device=target,
         folder=folder,
-        frozen=choose_frozen_base(pretrained, folder, detect_capabilities(target), dtype),
+        frozen=frozen_base_on(target, pretrained, folder, dtype),
     )
     layout = ParameterLayout.of(tuned.model, run.spec.exchange.fragments)
 
@@ -124,6 +124,6 @@ def load_named(name: str, base: Path | None, config: NodeConfig, *, must_chat: b
     chat_format = ChatFormat(with_template_marked(named.pretrained, is_learned=is_learned), style=None)
     if must_chat:
         check_template(chat_format, name)
-    dtype = BASE_DTYPES.get(config.base_precision)
-    frozen = choose_frozen_base(named.pretrained, named.weights_folder, detect_capabilities(target), dtype)
+    dtype = dtype_of(config.base_precision)
+    frozen = frozen_base_on(target, named.pretrained, named.weights_folder, dtype)
     return LoadedModel(chat_format, named.load(frozen, target))

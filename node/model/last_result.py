@@ -25,11 +25,11 @@ from gossamer.node.home.disk import LocalDisk
 from gossamer.node.home.folder import Home
 from gossamer.node.model.choosing import choose_merge
 from gossamer.node.model.export_request import Export
-from gossamer.node.model.four_bit_base import choose_base
 from gossamer.node.model.initial import read_start
 from gossamer.node.model.kept_branches import branch_weights
 from gossamer.node.model.one_byte_result import flat_adapters
 from gossamer.node.model.results import with_result, write_result
+from gossamer.node.model.rounded_base import choose_base
 from gossamer.node.model.stored_weights import open_store, stored_weights
 from gossamer.node.model.weights import Weights
 from gossamer.node.runs.lineage import training_before
@@ -37,11 +37,12 @@ from gossamer.node.runs.past_runs import PastRun, has_base
 from gossamer.node.runs.program_state import unmerged_tensors
 from gossamer.node.runs.stored_run import StoredRun
 from gossamer.node.runs.trained_data import TrainedData, read_trained_data
-from gossamer.node.runs.trained_precision import has_rounded_base
+from gossamer.node.runs.trained_precision import rounding_of_base
 from gossamer.training.inner.document_losses import BaseLosses
 from gossamer.training.inner.initial_weights import trained_shapes, untrained_weights
 from gossamer.training.inner.tasks import Task
 from gossamer.training.layout import ParameterLayout
+from gossamer.training.models.formats.table import BaseDtype
 from gossamer.training.models.pretrained import Pretrained
 from gossamer.training.models.tuning.tuned_model import TunedModel
 from gossamer.training.one_byte.coordinates import padded_size
@@ -59,7 +60,7 @@ async def export_last(
     run: PastRun,
     request: Export,
     plain_completions: bool,
-    compare_bases: Callable[[dict[str, Tensor]], Awaitable[BaseLosses]],
+    compare_bases: Callable[[BaseDtype, dict[str, Tensor]], Awaitable[BaseLosses]],
 ) -> dict[str, Any]:
     """Export the model of a node that is not running, given the setting ``plain_completions``. Raises GossamerError."""
     if not run.own_step:
@@ -73,9 +74,9 @@ async def export_last(
         request = replace(request, which=which)
     else:
         values, provenance = await branch_weights(disk, request.branch, trio.to_thread.run_sync)
-    if request.merges_adapters(run.spec) and has_rounded_base(home.run_folder(run.id)):
-        four_bit = await choose_base(run.spec, partial(compare_bases, layout.views(values)))
-        provenance = dataclasses.replace(provenance, four_bit=four_bit)
+    if request.merges_adapters(run.spec) and (dtype := rounding_of_base(home.run_folder(run.id))):
+        choice = await choose_base(run.spec, dtype, partial(compare_bases, dtype, layout.views(values)))
+        provenance = dataclasses.replace(provenance, rounded_base=choice)
     earlier = await training_before(home, run.spec)
     digest = provenance.state or model_hash(run.spec, values)
     return write_result(

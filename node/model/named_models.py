@@ -16,11 +16,8 @@ from gossamer.training.models.definition.host_tables import restore_weight
 from gossamer.training.models.definition.pretrained_config import PretrainedError, unusable
 from gossamer.training.models.loading.adapter_folder import ADAPTER_CONFIG, ADAPTER_WEIGHTS, AdapterFolder
 from gossamer.training.models.pretrained import Pretrained
-from gossamer.training.models.streaming.loading import BaseDtype, FrozenBase, load_frozen
+from gossamer.training.models.streaming.loading import FrozenBase, load_frozen
 from gossamer.training.tokens.text_tokens import pretraining_tokens
-
-BASE_DTYPES: dict[str, BaseDtype] = {"fp32": "fp32", "bf16": "bf16", "4bit": "nf4"}
-"""By the value of the setting ``base_precision``."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -69,7 +69,7 @@ class ScoreSample(_Request, frozen=True):
 
 
 class CompareBases(_Request, frozen=True):
-    """-> BaseLosses: those of the weights on the base model in 4 bits, and on the original."""
+    """-> BaseLosses: those of the weights on the rounded base model, and on the original."""
 
 
 class AnswerHeldOut(_Request, frozen=True):

@@ -26,6 +26,7 @@ from gossamer.node.status import RunResult
 from gossamer.training.inner.tasks import Task
 from gossamer.training.models.definition.extras import INSTALL
 from gossamer.training.models.formats.base_weights import BaseError
+from gossamer.training.models.formats.table import BaseDtype
 from gossamer.training.models.tuning.tuned_model import TunedModel
 from gossamer.training.publish.companion_files import write_companions
 from gossamer.training.publish.model_card import ModelCard, TrainingRecord, private_card
@@ -91,8 +92,8 @@ def write_result(
     out, run, merge = Path(request.path), run_id(spec).hex(), provenance.merge
     details: dict[str, Any] = {}
     lost_base, merged = _check_base(model, request), request.merges_adapters(spec)
-    four_bit = provenance.four_bit
-    rounded = four_bit is not None and four_bit.is_used
+    choice = provenance.rounded_base
+    rounded = choice.dtype if choice and choice.is_used else None
     card = _card(spec, provenance, record, plain_completions=plain_completions)
     try:
         if request.is_gguf:
@@ -145,7 +146,7 @@ def write_result(
         "choice": choice_text(provenance.curve) if better and request.which == "best" else None,
         "epochs_read": _epochs_read(spec, record),
         "finished_without": list(record.finished_without),
-        "base": four_bit and ", because ".join(filter(None, (four_bit.text, four_bit.obstacle))),
+        "base": choice and ", because ".join(filter(None, (choice.text, choice.obstacle))),
         **details,
     }
 
@@ -153,7 +154,7 @@ def write_result(
 def _card(
     spec: RunSpec, provenance: Provenance, record: TrainingRecord, *, plain_completions: bool
 ) -> ModelCard:
-    result, merge, four_bit = provenance.result, provenance.merge, provenance.four_bit
+    result, merge, choice = provenance.result, provenance.merge, provenance.rounded_base
     card = ModelCard(
         run=spec.name,
         run_id=run_id(spec).hex(),
@@ -165,7 +166,7 @@ def _card(
         loss_after=result.loss_after if result else None,
         bits_before=result.bits_per_byte_before if result else None,
         bits_after=result.bits_per_byte_after if result else None,
-        sentences=[*(_sentences(result, record) if result else ()), *([four_bit.text] if four_bit else ())],
+        sentences=[*(_sentences(result, record) if result else ()), *([choice.text] if choice else ())],
         has_start=bool(spec.start),
         merge=None if merge is None else merge.height,
         record=record,
@@ -221,7 +222,7 @@ def _write_gguf(
     request: Export,
     card: ModelCard,
     *,
-    rounded: bool,
+    rounded: BaseDtype | None,
 ) -> dict[str, Any]:
     """Write a GGUF file, and return the keys that only its summary has."""
     if not isinstance(model, TunedModel):

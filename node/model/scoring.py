@@ -15,7 +15,7 @@ from gossamer.node.home.config import NodeConfig
 from gossamer.node.home.folder import Home
 from gossamer.node.model.choosing import choose_weights
 from gossamer.node.model.last_result import stored_initial_weights, stored_pretrained
-from gossamer.node.model.named_models import BASE_DTYPES, NamedModel
+from gossamer.node.model.named_models import NamedModel
 from gossamer.node.model.stored_weights import stored_weights
 from gossamer.node.model.weights import ModelKind
 from gossamer.node.result.score_table import Scored
@@ -23,9 +23,8 @@ from gossamer.node.runs.past_runs import PastRun
 from gossamer.node.runs.stored_run import StoredRun
 from gossamer.node.runs.trained_precision import trained_precision
 from gossamer.p2p.identity.keys import Identity
-from gossamer.training.chat.memory import choose_frozen_base
+from gossamer.training.chat.memory import frozen_base_on
 from gossamer.training.data.evaluation.sample import Sample
-from gossamer.training.devices.capabilities import DeviceCapabilities, detect_capabilities
 from gossamer.training.devices.selection import resolve_device
 from gossamer.training.inner.batch_runner import BatchRunner
 from gossamer.training.inner.precision import MixedPrecision
@@ -34,6 +33,7 @@ from gossamer.training.inner.scoring.passages import BytePassages, PassageEncode
 from gossamer.training.inner.scoring.scorer import TextScorer
 from gossamer.training.inner.scoring.windows import BATCH_TOKENS
 from gossamer.training.layout import ParameterLayout
+from gossamer.training.models.formats.table import dtype_of
 from gossamer.training.models.forward.packed_inputs import take_packed_inputs
 from gossamer.training.models.tuning.tuned_model import TunedModel
 from gossamer.training.spec.models import HuggingFaceSpec
@@ -55,8 +55,8 @@ class ScoreJob:
 
     def score_named(self, named: NamedModel) -> Scored:
         device, context = resolve_device(self.config.device), scored_context(named.pretrained, self.context)
-        dtype = BASE_DTYPES.get(self.config.base_precision)
-        frozen = choose_frozen_base(named.pretrained, named.weights_folder, _machine(device), dtype)
+        dtype = dtype_of(self.config.base_precision)
+        frozen = _frozen_base(device, named.pretrained, named.weights_folder, dtype)
         encoder = ModelEncoder(named.pretrained, plain_completions=self.config.plain_completions)
         with explain_out_of_memory("scoring the model", remedy=SCORING_REMEDY):
             model = named.load(frozen, device)
@@ -91,8 +91,8 @@ class ScoreJob:
         context = run_context(spec, pretrained, self.context)
         plain = spec.shared_data.plain_completions if spec.shared_data else self.config.plain_completions
         encoder = ModelEncoder(pretrained, plain_completions=plain)
-        dtype = BASE_DTYPES.get(self.config.base_precision) or trained_precision(run_folder, device.type)
-        frozen = choose_frozen_base(pretrained, folder, _machine(device), dtype)
+        dtype = dtype_of(self.config.base_precision) or trained_precision(run_folder, device.type)
+        frozen = _frozen_base(device, pretrained, folder, dtype)
         tuned = TunedModel(spec, pretrained, encoder.template, device=device, folder=folder, frozen=frozen)
         return _scorer(tuned.model, TokenPassages(encoder), device, context), tuned
 
@@ -101,9 +101,8 @@ class ScoreJob:
         return Scored(name, precision, scorer.score_sample(weights, self.sample))
 
 
-def _machine(device: torch.device) -> DeviceCapabilities:
-    """A model that does not fit is streamed. Rounding it to 4 bits would put it at a disadvantage."""
-    return replace(detect_capabilities(device), fast_4bit=False)
+# A model that does not fit is streamed. Rounding it would put it at a disadvantage.
+_frozen_base = partial(frozen_base_on, may_quantize=False)
 
 
 def _scorer(model: Any, encoder: PassageEncoder, device: torch.device, context: int) -> TextScorer:

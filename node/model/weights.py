@@ -6,7 +6,7 @@ from typing import Literal
 from torch import Tensor
 
 from gossamer.node.curve.history import Curve
-from gossamer.node.model.four_bit_base import FourBitBase
+from gossamer.node.model.rounded_base import RoundedBase
 from gossamer.node.status import MergeReport, RunResult
 
 WeightsKind = Literal["live", "anchor", "best"]
@@ -39,5 +39,5 @@ class Provenance:
     """In one-byte mode, their state hash."""
     result: RunResult | None = None
     """What the model card says about these weights."""
-    four_bit: FourBitBase | None = None
+    rounded_base: RoundedBase | None = None
     """Set if adapters that this node has trained on a base model in 4 bits are to be merged."""

@@ -15,6 +15,7 @@ from gossamer.training.devices.selection import resolve_device
 from gossamer.training.inner.memory.memory_plan import FitError, MemoryPlan
 from gossamer.training.inner.workload import Workload, workload_of
 from gossamer.training.models.definition.pretrained_config import PretrainedError
+from gossamer.training.models.formats.table import SMALLEST
 from gossamer.training.models.sized_model import shape_for
 from gossamer.training.spec.models import PARAMETERS_MAX
 from gossamer.training.spec.run_spec import RunSpec
@@ -58,9 +59,11 @@ def describe_shape(work: Workload) -> str:
 
 
 def member_needs(spec: RunSpec, work: Workload, *, for_gpus: bool) -> MemberNeeds:
-    """On a GPU, a frozen base model is taken to have 4 bits."""
+    """On a GPU, a frozen base model is taken to have the smallest format."""
     smallest = (
-        MemoryPlan("nf4", "bf16", rows=1, checkpoint_activations=True) if for_gpus and work.frozen else None
+        MemoryPlan(SMALLEST, "bf16", rows=1, checkpoint_activations=True)
+        if for_gpus and work.frozen
+        else None
     )
     footprint = training_footprint(spec, work, "cuda" if for_gpus else "cpu", smallest)
     return MemberNeeds.of(spec, footprint, BASE_BYTES_PER_VALUE * work.parameters)

@@ -125,7 +125,7 @@ def step_times(
 
     estimates = estimated(is_compiled=False)
     is_quick = work.parameters / LOAD_PARAMETERS_PER_S + STEPS_MIN * sum(estimates) <= effort.total_s_max
-    if len(batches) == 1 and is_itemized(work, plan) and compiles(estimates[0]):
+    if len(batches) == 1 and is_itemized(plan) and compiles(estimates[0]):
         estimates = estimated(is_compiled=True)
         is_quick = is_quick and effort.run_s is not None
     if is_quick and not plan.forward_only:

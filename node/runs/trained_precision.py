@@ -8,9 +8,9 @@ import msgspec
 from gossamer.node.downloads.files import FOLDER
 from gossamer.training.models.definition.pretrained_config import PretrainedError
 from gossamer.training.models.formats.checkpoint import Checkpoint
-from gossamer.training.models.formats.four_bit import StoredFourBit
+from gossamer.training.models.formats.table import FORMATS, BaseDtype
+from gossamer.training.models.formats.weight_format import is_stored_as
 from gossamer.training.models.loading.pretrained_weights import checkpoint_files
-from gossamer.training.models.streaming.loading import BaseDtype
 
 FILE = "precision.json"
 
@@ -25,14 +25,13 @@ def trained_precision(run_folder: Path, device_type: str) -> BaseDtype | None:
     return _precisions(run_folder).get(device_type)
 
 
-def has_rounded_base(run_folder: Path) -> bool:
-    """Return whether the node trained on 4 bits, although the base model's files have more."""
-    if "nf4" not in _precisions(run_folder).values():
-        return False
-    with suppress(PretrainedError):  # Whatever needs the weights reports that they are damaged.
-        tensors = Checkpoint(checkpoint_files(run_folder / FOLDER)).tensors
-        return not any(isinstance(tensor, StoredFourBit) for tensor in tensors.values())
-    return False
+def rounding_of_base(run_folder: Path) -> BaseDtype | None:
+    """Return the quantized format that the node trained on, unless the base model's files are in it too."""
+    for dtype in FORMATS.keys() & _precisions(run_folder).values():
+        with suppress(PretrainedError):  # Whatever needs the weights reports that they are damaged.
+            tensors = Checkpoint(checkpoint_files(run_folder / FOLDER)).tensors
+            return None if any(is_stored_as(each, FORMATS[dtype]) for each in tensors.values()) else dtype
+    return None
 
 
 def _precisions(run_folder: Path) -> dict[str, BaseDtype]:

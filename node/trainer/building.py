@@ -115,6 +115,8 @@ class TrainerBuilder:
 
     def plan(self, pretrained: Pretrained | None) -> None:
         self._pretrained = pretrained
+        if resolve_device(self._config.device).type == "cuda":
+            keep_triton_kernels(self._setup.run_folder)
         model = pretrained.config if pretrained else None
         plan_for = partial(plan_resuming, self._config, self.spec, model, self._setup.run_folder)
         self._plan = self._team.assemble(plan_for, self._setup.run_folder)
@@ -231,7 +233,7 @@ def load_task(
         what, fix = task.length_warning
         log.warning("some records are not trained whole", why=what, fix=fix)
     if plan:
-        costs_speed_or_quality = plan.stream_from or plan.forward_only or plan.base_dtype == "nf4"
+        costs_speed_or_quality = plan.stream_from or plan.forward_only or plan.is_quantized
         device = (
             plan.summary
             if costs_speed_or_quality

@@ -2,23 +2,20 @@
 
 import os
 import sys
+from functools import partial
 from pathlib import Path
 
 import structlog
 import torch
 
 from gossamer.common.system import shell
-from gossamer.node.base.execution_plan import measure_cost
+from gossamer.node.base import execution_plan
 from gossamer.node.home.config import NodeConfig
 from gossamer.training.devices.compiler import compiler_obstacle
 from gossamer.training.inner.memory.memory_plan import MemoryPlan
 from gossamer.training.inner.trainer import Trainer
 from gossamer.training.inner.workload import Workload
 
-RUN_S_MIN = 6 * 3600.0
-"""Compiling and checking take a few minutes, which a gain of 2% repays in this time."""
-PARAMETERS_MIN = 10**7
-"""Smaller models are for trying things out, where a quick start matters more."""
 CACHE_FOLDER, CACHE_VARIABLE = "compiled", "TORCHINDUCTOR_CACHE_DIR"
 TRITON_VARIABLE = "TRITON_CACHE_DIR"
 
@@ -29,11 +26,10 @@ def wants_compilation(
     config: NodeConfig, work: Workload, plan: MemoryPlan, device: torch.device, steps: float
 ) -> bool:
     """Return whether a run of ``steps`` tries to compile its model."""
-    if config.compile is not None:
-        return config.compile
-    if not (config.fast_paths and work.pretrained) or work.parameters < PARAMETERS_MIN or plan.stream_from:
+    if plan.stream_from and config.compile is None:
         return False
-    return steps * measure_cost(work, plan, device, None)[0].total_s >= RUN_S_MIN
+    cost = partial(execution_plan.measure_cost, work, plan, device, None)
+    return execution_plan.wants_compilation(config, work, lambda: steps * cost()[0].total_s)
 
 
 def compile_model(trainer: Trainer, config: NodeConfig) -> None:

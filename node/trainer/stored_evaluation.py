@@ -29,6 +29,7 @@ from gossamer.training.inner.document_losses import BaseLosses, HeldOutScorer
 from gossamer.training.inner.precision import MixedPrecision
 from gossamer.training.inner.tasks import load_data, member_task
 from gossamer.training.layout import ParameterLayout
+from gossamer.training.models.formats.table import BaseDtype, setting_of
 from gossamer.training.outer.model_hash import model_hash
 from gossamer.training.spec.models import HuggingFaceSpec
 
@@ -61,11 +62,11 @@ async def evaluate_stored(
 
 
 async def compare_stored_bases(
-    home: Home, run: PastRun, config: NodeConfig, weights: Mapping[str, Tensor]
+    home: Home, run: PastRun, config: NodeConfig, dtype: BaseDtype, weights: Mapping[str, Tensor]
 ) -> BaseLosses:
     """Raises GossamerError."""
     scorer = await _load(
-        home, run, replace(config, base_precision="4bit"), Identity.load(home.identity_file).peer
+        home, run, replace(config, base_precision=setting_of(dtype)), Identity.load(home.identity_file).peer
     )
     return scorer.compare_bases(weights)
 

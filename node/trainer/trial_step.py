@@ -25,6 +25,7 @@ from gossamer.training.devices.selection import resolve_device
 from gossamer.training.inner.memory.memory_plan import FitError, MemoryPlan
 from gossamer.training.inner.trainer import Trainer
 from gossamer.training.models import huggingface
+from gossamer.training.models.formats.table import speeds_on
 from gossamer.training.models.pretrained import TOKENIZER, Pretrained
 from gossamer.training.spec.run_spec import RunSpec, parse_run_spec
 
@@ -57,8 +58,9 @@ def trial_step(config: NodeConfig, folder: Path) -> list[str]:
     plan = plan_execution(config, spec, Pretrained.read(base).config)
     assert plan is not None
     plans = [plan]
-    if config.base_precision == "auto" and detect_capabilities(resolve_device(config.device)).fast_4bit:
-        plans.append(replace(plan, base_dtype="nf4"))  # What the planner chooses for a larger model.
+    if config.base_precision == "auto":  # Add what the planner chooses for larger models.
+        formats = speeds_on(detect_capabilities(resolve_device(config.device)))
+        plans += [replace(plan, base_dtype=each) for each in formats]
     for each in plans:
         _step(spec, each, config.device, base, DataLocation(data, cache=folder / "tokens"))
     return [each.base_dtype for each in plans]

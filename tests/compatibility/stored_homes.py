@@ -45,6 +45,8 @@ def unpack(tmp_path, monkeypatch):
         )
         with (home / "config.toml").open("a") as settings:
             settings.write('listen = ["/ip4/127.0.0.1/tcp/0"]\nlan = false\nupnp = false\ndevice = "cpu"\n')
+        for file in home.glob("**/dht_nodes.json"):
+            file.unlink()  # It names ports that are not this test's.
         for pattern in ("runs/*/options.json", "runs/*/base-path", "specs/*.json", "**/origin"):
             for file in home.glob(pattern):
                 file.write_text(file.read_text().replace("/stored/", f"{tmp_path.as_posix()}/"))

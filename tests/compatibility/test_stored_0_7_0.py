@@ -131,7 +131,6 @@ def test_a_public_run_trains_on(unpack, ask, resume, name):
 @pytest.mark.parametrize("name", ["public-a", "public-b"])
 def test_the_stranger_stays_blocked(unpack, ask, name):
     unpack(RELEASE, name)
-    (folder_of(name) / "dht_nodes.json").unlink()  # It names a port that is not this test's.
     with node(*ANY_PORT, *off_hours(), "--no-public") as process:
         status = status_when(ask, process, lambda now: now["phase"] == "paused")
     assert (status["run_id"][:16], status["step"]) == (STORED[name].run, STORED[name].step)

@@ -6,6 +6,8 @@ compare with the CPU, or that expect particular values, still run here, but thei
 
 import math
 from collections import defaultdict
+from dataclasses import replace
+from types import SimpleNamespace
 
 from tests.cuda.cards import current_card
 
@@ -41,7 +43,15 @@ def _speed(module) -> None:
         has_tensor_cores = dtype.itemsize == 2 and current_card().capability >= 70
         return (80e12 if has_tensor_cores else 20e12) if device.type == "cuda" else measured
 
-    module.operations_per_s = operations_per_s
+    def measure_rates(device, dtype, *, uploads, measure=module.measure_rates):
+        rates = measure(device, dtype, uploads=uploads)
+        return (
+            replace(module.RTX_4090, operations_per_s=rates.operations_per_s)
+            if device.type == "cuda"
+            else rates
+        )
+
+    module.operations_per_s, module.measure_rates = operations_per_s, measure_rates
 
 
 def _head_check(module) -> None:
@@ -50,6 +60,16 @@ def _head_check(module) -> None:
 
 def _device_check(module) -> None:
     module.UPDATE_TOLERANCE = math.inf
+
+
+def _format_check(module) -> None:
+    agreement, measure = module.agreement, module.relative_speed
+
+    def error_only(fast, plain, dtype, slack=1.0):
+        return agreement.disagreement(fast, plain, dtype, slack=math.inf)
+
+    module.agreement = SimpleNamespace(**vars(agreement) | {"disagreement": error_only})
+    module.relative_speed = lambda name, device: measure(name, device) and module.FORMATS[name].typical_speed
 
 
 def _packed_inputs(module) -> None:
@@ -77,5 +97,6 @@ ADAPTATIONS = {
     "gossamer.training.devices.speed": _speed,
     "gossamer.training.inner.checks.head_check": _head_check,
     "gossamer.training.inner.checks.device_check": _device_check,
+    "gossamer.training.models.formats.format_check": _format_check,
     "gossamer.training.models.forward.packed_inputs": _packed_inputs,
 }

@@ -10,14 +10,16 @@ def test_the_machine_is_described(card, tmp_path):
     assert any(card.name in line.found and "driver 595" in line.found for line in lines)
 
 
-def test_every_comparison_with_the_cpu_fails(tmp_path):
+def test_every_comparison_with_the_cpu_fails(card, tmp_path):
     lines = [line for line in run_section("values", "auto", tmp_path) if "kernel" not in line.found]
-    assert ["cuda computes wrong" in line.found for line in lines] == [True] * 5, lines
+    assert ["cuda computes wrong" in line.found for line in lines] == [True] * (
+        5 + (card.capability >= 80)
+    ), lines
 
 
-def test_speed_and_memory_are_measured(tmp_path, monkeypatch):
+def test_speed_and_memory_are_measured(card, tmp_path, monkeypatch):
     monkeypatch.setattr(timing, "SIZES", (10_000_000,))
     monkeypatch.setattr(timing, "TIMED_S", 0)
     lines = run_section("fine-tuning", "auto", tmp_path)
     assert {line.level for line in lines} == {"ok"}, lines
-    assert sum("reserved (estimated" in line.found for line in lines) == 3
+    assert sum("reserved (estimated" in line.found for line in lines) == 3 + (card.capability >= 80)

@@ -6,18 +6,21 @@ import pytest
 import torch
 from msgspec.structs import replace
 
+from benchmarks.memory import cards
 from benchmarks.memory.models import MODELS, SMOLLM2_360M, continued_pretraining_spec
 from benchmarks.throughput.pretraining_estimate import SizedRun
 from gossamer.training.devices import pinning
+from gossamer.training.devices.capabilities import detect_capabilities
 from gossamer.training.inner import language_task
-from gossamer.training.models.formats.four_bit import Linear4bit
+from gossamer.training.models.formats.frozen_linear import FrozenLinear
+from gossamer.training.models.formats.table import FORMATS, speeds_on
 from gossamer.training.models.forward.packed_attention import Documents
 from gossamer.training.one_byte.calibration import calibrate
 from gossamer.training.one_byte.subspace import Subspace
 from gossamer.training.one_byte.subspace_trainer import SubspaceTrainer
 from gossamer.training.spec.defaults import adapters_of_rank, fine_tuning_run, private_run
 from gossamer.training.spec.models import HuggingFaceSpec, LoraSpec
-from tests.cuda.members import host_waits, member_of
+from tests.cuda.members import CUDA, host_waits, member_of
 
 QWEN3_1_7B = MODELS["Qwen3-0.6B"] | {"hidden_size": 2048, "intermediate_size": 6144}
 WAITS_PER_MICRO_BATCH_MAX = 8
@@ -74,8 +77,30 @@ def test_large_adapters_on_a_4_bit_base(card, tmp_path):
     assert (member.plan.base_dtype, member.plan.stream_from) == ("nf4", None)
 
 
-def test_a_4_bit_layer_answers_without_its_dequantized_matrix(card):
-    layer = Linear4bit(torch.nn.Linear(4096, 4096, bias=False, device="meta"), None).to_empty(device="cuda")
+@pytest.mark.timeout(1800)
+@pytest.mark.parametrize("size_gb", [24, 16, 12])
+def test_the_teaching_job_chooses_8_bits_and_stays_within_the_card(card, tmp_path, size_gb):
+    if card.free_gib < 20:
+        pytest.skip("the largest card stands in for all three")
+    spec = continued_pretraining_spec(MODELS["Qwen3-8B"])
+    spec = replace(spec, train=replace(spec.train, batch=4, accumulate=1))
+    free = cards.card(size_gb).memory
+    member = member_of(spec, MODELS["Qwen3-8B"], tmp_path, memory_bytes_max=free, compile=None)
+    torch.cuda.set_per_process_memory_fraction(min(1.0, free / torch.cuda.mem_get_info()[1]))
+    try:
+        member.train_and_merge()
+    finally:
+        torch.cuda.set_per_process_memory_fraction(1.0)
+    assert (member.plan.base_dtype, member.plan.stream_from) == ("int8", "ram" if size_gb == 12 else None)
+    assert member.trainer.compilation.is_on == (size_gb > 12)
+
+
+@pytest.mark.parametrize("name", FORMATS)
+def test_a_quantized_layer_answers_without_its_decoded_matrix(card, name):
+    if name not in speeds_on(detect_capabilities(CUDA)):
+        pytest.skip("the card has no kernels for it")
+    plain = torch.nn.Linear(4096, 4096, bias=False, device="meta")
+    layer = FrozenLinear.replacing(plain, FORMATS[name]).to_empty(device="cuda")
     token = torch.ones(1, 1, 4096, dtype=torch.float16, device="cuda")
     torch.cuda.reset_peak_memory_stats()
     before = torch.cuda.memory_allocated()

@@ -51,14 +51,14 @@ def test_gradients_in_fp32_are_those_of_the_plain_layers(device, run, log_entrie
 @pytest.mark.sweep(on_stand_in=3)
 @pytest.mark.parametrize(
     ("base_dtype", "autocast"),
-    [("bf16", "bf16"), ("fp16", "fp16"), ("fp32", "bf16"), ("bf16", None), ("nf4", "bf16")],
+    [("bf16", "bf16"), ("fp16", "fp16"), ("fp32", "bf16"), ("bf16", None), ("nf4", "bf16"), ("int8", "bf16")],
 )
 def test_gradients_in_16_bits_are_as_accurate_as_the_plain_ones(
     device, run, log_entries, base_dtype, autocast
 ):
     if device == "mps" and autocast:
         pytest.skip("Apple GPUs do not use autocast")
-    exact_dtype = "nf4" if base_dtype == "nf4" else "fp32"
+    exact_dtype = base_dtype if base_dtype in ("nf4", "int8") else "fp32"
     exact = gradient_of(run.trainer(device, base_dtype=exact_dtype, fast_paths=False))[1]
     fast, plain = (
         gradient_of(run.trainer(device, base_dtype=base_dtype, autocast=autocast, fast_paths=each))[1]

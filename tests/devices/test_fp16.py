@@ -9,6 +9,8 @@ import torch
 from gossamer.training.inner import precision
 from gossamer.training.inner.precision import SCALE_INITIAL, SCALE_MAX, MixedPrecision
 from gossamer.training.inner.trainer import CheckpointError
+from gossamer.training.models.formats.frozen_linear import FrozenLinear
+from gossamer.training.models.formats.table import FORMATS
 from gossamer.training.models.forward.packed_inputs import packs_documents
 from gossamer.training.spec.sections import SgdSpec
 from tests.devices.runs import Run, make_run, relative_error
@@ -133,9 +135,7 @@ def test_a_gradient_that_overflows_at_every_scale_ends_fp16():
     ],
 )
 def test_4_bit_layers_compute_in_a_dtype_that_the_gpu_has(dtype, computed, unquantized):
-    class Linear4bit(torch.nn.Module):
-        compute_dtype = torch.bfloat16
-
-    model = torch.nn.Sequential(torch.nn.Embedding(2, 2, dtype=torch.bfloat16), Linear4bit())
+    layer = FrozenLinear.replacing(torch.nn.Linear(2, 2, bias=False), FORMATS["nf4"])
+    model = torch.nn.Sequential(torch.nn.Embedding(2, 2, dtype=torch.bfloat16), layer)
     MixedPrecision(model.requires_grad_(False), torch.device("cpu"), dtype)
     assert (model[1].compute_dtype, model[0].weight.dtype) == (computed, unquantized)

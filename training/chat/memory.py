@@ -6,15 +6,25 @@ import structlog
 import torch
 
 from gossamer.training.chat.prompts import ChatError
-from gossamer.training.devices.capabilities import DeviceCapabilities
+from gossamer.training.devices.capabilities import DeviceCapabilities, detect_capabilities
 from gossamer.training.models import huggingface
 from gossamer.training.models.adapters import lora
 from gossamer.training.models.definition.host_tables import lookup_tables
-from gossamer.training.models.definition.pretrained_config import OVERFLOW_IN_FP16, is_four_bit
+from gossamer.training.models.definition.pretrained_config import OVERFLOW_IN_FP16
+from gossamer.training.models.formats.format_check import works_on
+from gossamer.training.models.formats.table import (
+    FLOATS,
+    FORMATS,
+    BaseDtype,
+    plain_dtype,
+    speeds_on,
+    stored_format,
+    without_formats,
+)
 from gossamer.training.models.loading import pretrained_weights
 from gossamer.training.models.pretrained import Pretrained
 from gossamer.training.models.streaming.layer_stream import Streaming
-from gossamer.training.models.streaming.loading import BaseDtype, FrozenBase
+from gossamer.training.models.streaming.loading import FrozenBase
 
 MEMORY_SHARE = 0.8
 """The weights may take this share of the free memory. The rest is for the key-value cache and activations."""
@@ -22,10 +32,29 @@ MEMORY_SHARE = 0.8
 WORKING_LAYERS = 3
 """Streaming needs memory for the current layer, the next one, and the conversion of their weights."""
 
-NF4_BYTES = 0.52
-"""Bytes per quantized weight, including its share of the scales."""
-
 log = structlog.get_logger()
+
+
+def frozen_base_on(
+    device: torch.device,
+    pretrained: Pretrained,
+    folder: Path,
+    dtype: BaseDtype | None,
+    *,
+    may_quantize: bool = True,
+) -> FrozenBase:
+    """Like ``choose_frozen_base``, but replace a format that fails its self-test. Raises GossamerError."""
+    machine = detect_capabilities(device)
+    machine = machine if may_quantize else without_formats(machine, FORMATS)
+    chosen = choose_frozen_base(pretrained, folder, machine, dtype)
+    while (
+        chosen.dtype in FORMATS
+        and not stored_format(pretrained.config)
+        and not works_on(chosen.dtype, device)
+    ):
+        machine = without_formats(machine, [chosen.dtype])
+        chosen = choose_frozen_base(pretrained, folder, machine)
+    return chosen
 
 
 def choose_frozen_base(
@@ -38,24 +67,37 @@ def choose_frozen_base(
         info.skeleton.get_input_embeddings()
     }  # Adapters may need that one.
     on_host = 0 if machine.shares_system_memory else sum(table.weight.numel() for table in tables)
-    half = 2 * (info.parameters - on_host)
-    sizes = {"fp32": 2 * half, "bf16": half, "fp16": half, "nf4": half - (2 - NF4_BYTES) * quantizable}
-    if is_four_bit(pretrained.config):
-        dtype, sizes["nf4"] = dtype or "nf4", sum(file.stat().st_size for file in files) - 2 * on_host
-    dtypes = [dtype] if dtype else _dtypes(info, pretrained_weights.stored_dtype(files), machine)
-    for each in dtypes:
+    sizes = {
+        each: _size(info.parameters - on_host, quantizable, each, machine) for each in (*FLOATS, *FORMATS)
+    }
+    if stored := stored_format(pretrained.config):
+        dtype, sizes[stored.dtype] = (
+            dtype or stored.dtype,
+            sum(file.stat().st_size for file in files) - 2 * on_host,
+        )
+    formats = list(speeds_on(machine))
+    for each in (
+        [dtype] if dtype else [*_dtypes(info, pretrained_weights.stored_dtype(files), machine), *formats]
+    ):
         if sizes[each] <= MEMORY_SHARE * machine.memory:
             return FrozenBase(each)
-    dtype = dtype or _streamed_dtype(info, machine, sizes["nf4"])
+    # From disk, every token would quantize the layers again.
+    in_ram = (each for each in reversed(formats) if _fits_in_ram(sizes[each], machine))
+    dtype = dtype or next(in_ram, None) or _streamed_dtype(info, machine)
     return FrozenBase(dtype, _streaming(info, machine, dtype, sizes[dtype]))
 
 
+def _size(parameters: int, quantizable: int, dtype: BaseDtype, machine: DeviceCapabilities) -> float:
+    plain = plain_dtype(dtype, machine.device).itemsize
+    return plain * parameters - (
+        quantizable * (plain - FORMATS[dtype].bytes_per_value) if dtype in FORMATS else 0
+    )
+
+
 def _dtypes(info: huggingface.ModelInfo, stored: torch.dtype, machine: DeviceCapabilities) -> list[BaseDtype]:
-    """Return the dtypes for a resident model, best first."""
-    dtypes = [_half_dtype(info, machine)]
-    if stored != torch.bfloat16 or not machine.fast_bf16:
-        dtypes.insert(0, "fp32")
-    return [*dtypes, "nf4"] if machine.fast_4bit else dtypes
+    """Return the unquantized dtypes for a resident model, best first."""
+    half = _half_dtype(info, machine)
+    return [half] if stored == torch.bfloat16 and machine.fast_bf16 else ["fp32", half]
 
 
 def _half_dtype(info: huggingface.ModelInfo, machine: DeviceCapabilities) -> BaseDtype:
@@ -63,11 +105,9 @@ def _half_dtype(info: huggingface.ModelInfo, machine: DeviceCapabilities) -> Bas
     return "fp16" if machine.fast_fp16 and not machine.fast_bf16 and not overflows else "bf16"
 
 
-def _streamed_dtype(info: huggingface.ModelInfo, machine: DeviceCapabilities, nf4_size: float) -> BaseDtype:
+def _streamed_dtype(info: huggingface.ModelInfo, machine: DeviceCapabilities) -> BaseDtype:
     if machine.device == "cpu" and not machine.fast_bf16:
         return "fp32"  # Emulating bf16 would be slower than converting the weights.
-    if machine.fast_4bit and _fits_in_ram(nf4_size, machine):
-        return "nf4"  # From disk, every token would quantize the layers again.
     return _half_dtype(info, machine)
 
 
@@ -79,7 +119,7 @@ def _streaming(
     info: huggingface.ModelInfo, machine: DeviceCapabilities, dtype: BaseDtype, size: float
 ) -> Streaming:
     budget = MEMORY_SHARE * machine.memory
-    embeddings_and_head = 2 * info.vocabulary * info.width * (4 if dtype == "fp32" else 2)
+    embeddings_and_head = 2 * info.vocabulary * info.width * plain_dtype(dtype, machine.device).itemsize
     layer = size / info.layers
     resident = int((budget - embeddings_and_head) // layer) - WORKING_LAYERS
     if resident < 0:

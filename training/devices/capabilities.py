@@ -1,18 +1,16 @@
 """Detects a device's free memory and number formats. ``training.inner.planner`` acts on the result."""
 
 import functools
-import importlib.util
 from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
 
-import structlog
 import torch
 
-from gossamer.common.processes import ModuleQuery, NoAnswer
 from gossamer.common.system.memory import available_bytes
 from gossamer.training.devices import speed
 from gossamer.training.devices.allocator import configure_mps, gpu_memory
+from gossamer.training.devices.compiler import compiler_obstacle
 from gossamer.training.devices.torch_builds import read_system_file
 
 CONTROL_GROUPS = Path("/sys/fs/cgroup")
@@ -29,10 +27,6 @@ AMPERE = (8, 0)
 AMD_WITH_BF16 = ("gfx908", "gfx90a", "gfx94", "gfx95", "gfx11", "gfx12")
 """CDNA, and RDNA 3 or later."""
 
-FOUR_BIT_CHECK, FOUR_BIT_CHECK_S_MAX = "gossamer.training.models.formats.four_bit_check", 120.0
-
-log = structlog.get_logger()
-
 
 @dataclass(frozen=True, slots=True)
 class DeviceCapabilities:
@@ -44,8 +38,8 @@ class DeviceCapabilities:
     fast_fp16: bool = False
     is_limited: bool = False
     """True if ``memory`` is a limit from the settings, and more is free."""
-    fast_4bit: bool = False
-    """True if bitsandbytes works on this NVIDIA or AMD GPU. Its kernels for other devices are slow or experimental."""
+    fast_integers: bool = False
+    """True if Triton can use this GPU's tensor cores for integers."""
     host_memory: int = 0
     """Free system memory, in bytes."""
     is_integrated: bool = False
@@ -54,6 +48,8 @@ class DeviceCapabilities:
     """False for an NVIDIA or AMD GPU on which PyTorch stores all attention scores."""
     claimable_memory: int = 0
     """What Metal allows on a Mac. A setting may claim it even if less is free, and other programs are then swapped."""
+    rates: speed.Rates = speed.RTX_4090
+    """The planner compares the forms of a model with these. They are measured only where that matters."""
 
     @property
     def shares_system_memory(self) -> bool:
@@ -80,30 +76,11 @@ def detect_capabilities(device: torch.device) -> DeviceCapabilities:
         host if integrated else gpu_memory(device)[0],
         fast_bf16=gpu_multiplies_bf16(device),
         fast_fp16=_gpu_multiplies_fp16(device),
-        fast_4bit=_has_4bit_kernels(device),
+        fast_integers=gpu_multiplies_integers(device) and not compiler_obstacle(device),
         host_memory=host,
         is_integrated=integrated,
         fuses_attention=device.type != "cuda" or _fuses_attention(device),
     )
-
-
-def _has_4bit_kernels(device: torch.device) -> bool:
-    if device.type != "cuda" or importlib.util.find_spec("bitsandbytes") is None:
-        return False
-    return not torch.version.hip or passes_4bit_check(device)
-
-
-@functools.cache
-def passes_4bit_check(device: torch.device) -> bool:
-    """bitsandbytes is built for only some AMD GPUs and versions of ROCm."""
-    try:
-        if ModuleQuery(FOUR_BIT_CHECK, bool, (str(device),)).ask(FOUR_BIT_CHECK_S_MAX):
-            return True
-        reason = "gave wrong results"
-    except NoAnswer as error:
-        reason = error.what
-    log.info("this GPU will not hold base models in 4 bits", reason=f"bitsandbytes {reason}")
-    return False
 
 
 def _fuses_attention(device: torch.device) -> bool:
@@ -170,6 +147,11 @@ def gpu_multiplies_bf16(device: torch.device) -> bool:
     if torch.version.hip:  # ROCm reports the gfx number as a compute capability.
         return bool(torch.cuda.get_device_properties(device).gcnArchName.startswith(AMD_WITH_BF16))
     return torch.cuda.get_device_capability(device) >= AMPERE
+
+
+def gpu_multiplies_integers(device: torch.device) -> bool:
+    """AMD's cards multiply them no faster than bf16, and Triton does not use the tensor cores of an RTX 20."""
+    return not torch.version.hip and gpu_multiplies_bf16(device)
 
 
 def _gpu_multiplies_fp16(device: torch.device) -> bool:

@@ -16,6 +16,9 @@ import torch
 CAPABILITY_MIN = (7, 0)
 """PyTorch does not use Triton on older NVIDIA cards."""
 
+FP_FUSION = "TRITON_DEFAULT_FP_FUSION", "1"
+"""This is the default, but Triton 3.9 warns if the variable is unset."""
+
 
 class CompilerObstacle(msgspec.Struct, frozen=True):
     why: str

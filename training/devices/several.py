@@ -38,4 +38,5 @@ def common_capabilities(devices: Sequence[DeviceCapabilities]) -> DeviceCapabili
         host_memory=host_memory,
         fast_bf16=all(device.fast_bf16 for device in devices),
         fast_fp16=all(device.fast_fp16 for device in devices),
+        fast_integers=all(device.fast_integers for device in devices),
     )

@@ -1,12 +1,14 @@
 """Brief measurements of how fast a device multiplies, and how fast weights can reach it."""
 
 import contextlib
+import math
 import os
 import random
 import statistics
 import tempfile
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import IO
 
@@ -29,10 +31,35 @@ READ_BYTES_MAX, READ_BLOCK_BYTES, READ_S_MAX = 256 << 20, 8 << 20, 2.0
 SCRATCH_BYTES = 64 << 20
 
 
+@dataclass(frozen=True, slots=True)
+class Rates:
+    operations_per_s: float
+    """Of a large matrix product, in the dtype that a step computes in."""
+    memory_bytes_per_s: float | None = None
+    operator_s: float = 0.0
+    """The host's time for launching one operator."""
+    upload_bytes_per_s: float = math.inf
+    formats: Mapping[str, float] = field(default_factory=dict)
+    """The measured speeds of quantized formats, relative to a plain product. One with 0 is not chosen."""
+
+
+RTX_4090 = Rates(0.9 * 165e12, 0.85 * 1008e9, operator_s=5e-6, upload_bytes_per_s=20e9)
+"""Nine tenths of its peak in bf16, and 85% of its bandwidth, in a gaming PC with PCIe 4."""
+
+
+def measure_rates(device: torch.device, dtype: torch.dtype, *, uploads: bool) -> Rates:
+    return Rates(
+        operations_per_s(device, dtype),
+        memory_bytes_per_s(device),
+        operator_s(device),
+        upload_bytes_per_s(device) if uploads else math.inf,
+    )
+
+
 def operations_per_s(device: torch.device, dtype: torch.dtype) -> float:
     size = PRODUCT_SIZE_CPU if device.type == "cpu" else PRODUCT_SIZE_GPU
     matrix = torch.ones(size, size, device=device, dtype=dtype)
-    return 2 * size**3 / _call_s(lambda: matrix @ matrix, device)
+    return 2 * size**3 / device_s(lambda: matrix @ matrix, device)
 
 
 def memory_bytes_per_s(device: torch.device) -> float | None:
@@ -43,10 +70,10 @@ def memory_bytes_per_s(device: torch.device) -> float | None:
         values = torch.ones(SWEPT_BYTES // 4, device=device)
     except torch.OutOfMemoryError:
         return None
-    return 2 * SWEPT_BYTES / _call_s(values.neg_, device)
+    return 2 * SWEPT_BYTES / device_s(values.neg_, device)
 
 
-def _call_s(call: Callable[[], torch.Tensor], device: torch.device) -> float:
+def device_s(call: Callable[[], torch.Tensor], device: torch.device) -> float:
     count = QUEUED_CALLS if device.type == "cuda" else 1
 
     def run() -> float:

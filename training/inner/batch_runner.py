@@ -15,9 +15,10 @@ from gossamer.training.devices.agreement import reason_of
 from gossamer.training.inner.checks.device_check import check_embeddings
 from gossamer.training.inner.checks.head_check import check_head
 from gossamer.training.inner.compilation import Compilation
-from gossamer.training.inner.execution import checkpoint_layers, micro_batches, rows_in, storing_layers
-from gossamer.training.inner.fast_paths import use_fast_paths
+from gossamer.training.inner.execution import micro_batches, rows_in
+from gossamer.training.inner.fast_paths import checked_fast_paths
 from gossamer.training.inner.memory.memory_plan import MemoryPlan
+from gossamer.training.inner.model_changes import ModelChanges
 from gossamer.training.inner.precision import MixedPrecision
 from gossamer.training.models.streaming.layer_stream import using_weights
 from gossamer.training.models.streaming.loading import stream_of
@@ -48,15 +49,17 @@ class BatchRunner:
         self._batch = batch
         self._model = model
         self._precision = precision
-        self.compilation = Compilation(model)
+        self._changes = ModelChanges(model)
+        self.compilation = Compilation(self._changes)
         self._stream = stream_of(model)
         self._passes = None if self._stream is None else SharedPasses(model, self._stream)
         self._has_passed_self_test = False
         self.has_changed = False
         """True if more layers are streamed than at the last ``split``. Their self-test overwrites the gradient."""
         self._has_plan = plan is not None
-        if plan and plan.checkpoint_activations and not self.is_streaming:
-            checkpoint_layers(model, plan.stored_layers)
+        if plan and plan.checkpoint_activations:
+            self._changes.stored_layers = plan.stored_layers
+            self._changes.apply()
         self.within_memory(lambda: None)
 
     @property
@@ -73,7 +76,8 @@ class BatchRunner:
 
     def use_fast_paths(self) -> None:
         """Install those that pass their self-tests. Raises StreamingError if streamed layers fail with them."""
-        self.within_memory(partial(use_fast_paths, self._model, self._precision))
+        self._changes.fused = self.within_memory(partial(checked_fast_paths, self._model, self._precision))
+        self._changes.apply()
         self.within_memory(self._check_streaming)
 
     def split(
@@ -127,7 +131,7 @@ class BatchRunner:
                 if not is_out_of_memory(error):
                     if is_evaluation or not self.compilation.is_on:
                         raise
-                    self.compilation.switch(False)
+                    self.compilation.is_on = False
                     log.warning(
                         "a compiled step failed: training without torch.compile", reason=reason_of(error)
                     )
@@ -178,7 +182,7 @@ class BatchRunner:
             self.rows = rows // 2
             log.warning("out of memory: repeating the step with smaller micro-batches", sequences=self.rows)
             if self.compilation.is_on:
-                self.compilation.switch(False)
+                self.compilation.is_on = False
                 log.warning(
                     "training without torch.compile, which was checked only with larger micro-batches",
                     fix="free the device's memory or lower memory_bytes_max in config.toml, and restart the node",
@@ -191,10 +195,10 @@ class BatchRunner:
         return False
 
     def _checkpoint_more(self) -> bool:
-        if not self._has_plan or self.is_streaming or not (storing := len(storing_layers(self._model))):
+        if not self._has_plan or self.is_streaming or not (storing := self._changes.storing_layers):
             return False
-        stored = int(storing * STILL_STORED_SHARE)
-        checkpoint_layers(self._model, stored)
+        stored = self._changes.stored_layers = int(storing * STILL_STORED_SHARE)
+        self._changes.apply()
         log.warning("out of memory: checkpointing the activations of more layers", layers_left=stored)
         return True
 
@@ -202,7 +206,7 @@ class BatchRunner:
         if self._stream is None or not self._stream.stream_more_layers():
             return False
         self.has_changed = True
-        self.compilation.switch(False)
+        self.compilation.is_on = False
         streamed = f"{len(self._stream.streamed)} of {len(self._stream.layers)}"
         log.warning("out of memory: streaming more of the base model's layers", streamed=streamed)
         return True

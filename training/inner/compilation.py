@@ -1,7 +1,7 @@
 """Compiles a model's layers and its loss for training, and compares them with the eager ones.
 
-Layers of one class share their compiled code, so the time to compile does not grow with the depth. Packed attention
-stays outside the graphs, because the documents' lengths change with every batch. Evaluation and chat stay eager.
+Layers of one class share their compiled code, so the time to compile does not grow with the depth. With FlashAttention
+a layer is one graph. Other kernels need the documents' lengths, and stay outside. Evaluation and chat stay eager.
 All graphs are compiled before the comparison. A later input that suits none of them is processed eagerly.
 """
 
@@ -12,29 +12,38 @@ from functools import cache, partial
 from typing import Any
 
 import torch
-from torch import Tensor, nn
+from torch import Tensor
 
 from gossamer.training.devices import agreement
-from gossamer.training.inner.execution import layers_of, replace_forward
-from gossamer.training.inner.fast_paths import installed_forwards
+from gossamer.training.devices.compiler import FP_FUSION
 from gossamer.training.inner.loss import summed_loss
+from gossamer.training.inner.model_changes import ModelChanges
+from gossamer.training.models.formats.frozen_linear import rounds_inputs
 
 SPEED_UP_MIN = 1.02
 TIMED_PAIRS_MIN, TIMED_S_MIN = 2, 2.0
 DEPTH_SLACK = 3.0
 """Rounding errors add up over a whole model, so it gets this multiple of one layer's tolerance."""
+ROUNDED_INPUTS_SLACK = 10.0
+"""Two sound computations that round their inputs differently can give gradients that differ by a quarter."""
+OPTIONS: dict[str, Any] = {
+    "compile_threads": 1,  # A pool of workers would hold gigabytes of memory.
+    # These save the host's time in every call. The self-test checks the results instead of the sizes.
+    "static_launch_user_defined_triton_kernels": True,
+    "size_asserts": False,
+    "alignment_asserts": False,
+}
 
 
 class Compilation:
-    def __init__(self, model: nn.Module, clock: Callable[[], float] = time.perf_counter) -> None:
+    def __init__(self, changes: ModelChanges, clock: Callable[[], float] = time.perf_counter) -> None:
         self.is_on = False
         self.has_failed = False
         """True if the compiler raised an error or gave wrong results."""
         self._may_compile = False
         self._summed_loss = self._switched(summed_loss)
-        self._model = model
+        self._changes = changes
         self._clock = clock
-        self._fast_forwards: dict[nn.Module, Callable[..., Any]] = {}
 
     def summed_loss(self, logits: Tensor, targets: Tensor) -> Tensor:
         """One graph serves any number of targets, which depends on the documents."""
@@ -51,32 +60,25 @@ class Compilation:
 
         ``trial`` trains on a micro-batch of every size, and waits for the device.
         """
-        os.environ.setdefault(
-            "TRITON_DEFAULT_FP_FUSION", "1"
-        )  # The default, but Triton 3.9 warns if it is unset.
+        os.environ.setdefault(*FP_FUSION)
         torch.compiler.reset()  # The graphs of an earlier model would be used unchecked.
-        switched = cache(self._switched)
-        for layer in layers_of(self._model):
-            replace_forward(layer, partial(switched(type(layer).forward), layer))
+        self._changes.compiler = cache(self._switched)
+        self._changes.apply()
         compiled, eager = (partial(self._run, trial, is_on) for is_on in (True, False))
-        reason = self._compile(compiled) or agreement.disagreement(compiled, eager, dtype, slack=DEPTH_SLACK)
+        dtype, slack = (
+            (torch.bfloat16, ROUNDED_INPUTS_SLACK)
+            if rounds_inputs(self._changes.model)
+            else (dtype, DEPTH_SLACK)
+        )
+        reason = self._compile(compiled) or agreement.disagreement(compiled, eager, dtype, slack=slack)
         self.has_failed = reason is not None
         if not reason and only_if_faster and (speed_up := self._speed_up(compiled, eager)) < SPEED_UP_MIN:
             reason = f"it has {speed_up:.2f} times the eager model's speed"
-        self.switch(reason is None)
+        self.is_on = reason is None
         return reason
 
-    def switch(self, is_on: bool) -> None:
-        """Fast layers are set aside while it is on. A module with its own ``forward`` would need its own graph."""
-        for module, forward in self._fast_forwards.items():
-            module.forward = forward
-        self.is_on, self._fast_forwards = is_on, installed_forwards(self._model) if is_on else {}
-        for module in self._fast_forwards:
-            del module.forward
-
     def _switched(self, function: Callable[..., Any]) -> Callable[..., Any]:
-        # A pool of compile workers would hold gigabytes of memory.
-        compiled = cache(lambda: torch.compile(function, options={"compile_threads": 1}))
+        compiled = cache(lambda: torch.compile(function, options=OPTIONS))
 
         def call(*args: Any, **kwargs: Any) -> Any:
             if not (self.is_on and torch.is_grad_enabled()):
@@ -97,11 +99,11 @@ class Compilation:
         return None
 
     def _run(self, trial: agreement.Computation, is_on: bool) -> Sequence[Tensor]:
-        self.switch(is_on)
+        self.is_on = is_on
         try:
             return trial()
         finally:
-            self.switch(False)
+            self.is_on = False
 
     def _speed_up(self, compiled: agreement.Computation, eager: agreement.Computation) -> float:
         """Compare the best times of alternating trials, which other programs have disturbed least."""

@@ -13,6 +13,7 @@ from typing import Any, Literal
 
 import msgspec
 import numpy as np
+import torch
 import torch.distributed as dist
 from torch import Tensor
 
@@ -20,6 +21,7 @@ from gossamer.common.buffers import Data
 from gossamer.common.errors import GossamerError
 from gossamer.training.data.batches.windows import Batch
 from gossamer.training.inner.execution import micro_batches
+from gossamer.training.inner.lazy_copy import COPY_BLOCK
 from gossamer.training.inner.open_step import OpenStep
 from gossamer.training.inner.trainer import Trainer
 
@@ -95,7 +97,10 @@ class RankTrainer(Trainer):
             _communicate(dist.broadcast, self._live[slice(*self._order.changed)], 0)
         elif self._order.changed == "everything":
             for vector in self._vectors().values():
-                _communicate(dist.broadcast, vector, 0)
+                # The optimizer's state may be on the host, where NCCL cannot reach it.
+                for part in torch.split(vector, COPY_BLOCK):
+                    _communicate(dist.broadcast, on_device := part.to(self.device), 0)
+                    part.copy_(on_device)
             self._resume_optimizer()
 
     def _own_share(self, batches: Sequence[Batch]) -> Sequence[Batch]:

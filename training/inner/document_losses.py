@@ -104,7 +104,7 @@ class HeldOutScorer:
         return self._text_scorer(context).score_sample(weights, sample)
 
     def compare_bases(self, weights: Mapping[str, Tensor]) -> BaseLosses:
-        """The task must hold its base model in 4 bits. Raises GossamerError."""
+        """The task must hold its base model in a quantized format. Raises GossamerError."""
         require_held_out(self.task)
         stream, runner = stream_of(self.task.model), self._runner
         assert stream is not None
@@ -113,8 +113,9 @@ class HeldOutScorer:
         def measure() -> BaseLosses:
             on_device = self._on_device(weights)
             batches = list(_first_batches(self.task.held_out(None), COMPARED_TOKENS))
-            rounded = self._score(on_device, HeldOutSource(iter(batches)))
-            with stream.reader.unrounded():
+            with stream.reader.as_exported(is_rounded=True):
+                rounded = self._score(on_device, HeldOutSource(iter(batches)))
+            with stream.reader.as_exported(is_rounded=False):
                 original = self._score(on_device, HeldOutSource(iter(batches)))
             return BaseLosses(rounded.mean, original.mean, sum(rounded.counts))
 

@@ -1,12 +1,8 @@
-"""Micro-batching and activation checkpointing. Neither changes the result, apart from rounding."""
+"""Micro-batching, which does not change the result, apart from rounding."""
 
-from collections.abc import Callable, Iterator
-from functools import partial
-from typing import Any
+from collections.abc import Iterator
 
 import torch
-from torch import nn
-from torch.utils.checkpoint import checkpoint
 
 from gossamer.training.data.batches.windows import Batch
 from gossamer.training.inner.memory.memory_plan import MemoryPlan
@@ -61,34 +57,3 @@ def _split_sparse_targets(inputs: PackedInputs, targets: torch.Tensor, rows: int
 def _rows_of(inputs: PackedInputs, rows: slice) -> PackedInputs:
     positions = None if inputs.positions is None else inputs.positions[rows]
     return PackedInputs(inputs.tokens[rows], positions)
-
-
-def checkpoint_layers(model: nn.Module, stored_layers: int = 0) -> None:
-    """Make all but the last ``stored_layers`` layers store only their inputs, and recompute the rest for backward."""
-    for layer in storing_layers(model)[: -stored_layers or None]:
-        layer.forward = partial(_checkpointed, layer.forward)
-
-
-def layers_of(model: nn.Module) -> nn.ModuleList:
-    lists = (module for module in model.modules() if isinstance(module, nn.ModuleList))
-    return max(lists, key=lambda layers: sum(parameter.numel() for parameter in layers.parameters()))
-
-
-def storing_layers(model: nn.Module) -> list[nn.Module]:
-    """Return the layers that are not checkpointed yet."""
-    return [layer for layer in layers_of(model) if not _is_checkpointed(layer)]
-
-
-def replace_forward(layer: nn.Module, forward: Callable[..., Any]) -> None:
-    """A checkpointed layer stays checkpointed."""
-    layer.forward = partial(_checkpointed, forward) if _is_checkpointed(layer) else forward
-
-
-def _is_checkpointed(layer: nn.Module) -> bool:
-    return getattr(layer.forward, "func", None) is _checkpointed
-
-
-def _checkpointed(forward: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
-    if not torch.is_grad_enabled():
-        return forward(*args, **kwargs)
-    return checkpoint(forward, *args, use_reentrant=False, **kwargs)

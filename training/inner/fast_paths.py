@@ -38,7 +38,7 @@ class FastLayer:
 
     def install(self, model: nn.Module) -> None:
         for module in filter(self.suits, model.modules()):
-            module.forward = partial(self.forward, module)
+            fused_layers.fuse(module, self.forward)
 
 
 FAST_LAYERS = (
@@ -50,8 +50,8 @@ FAST_LAYERS = (
 )
 
 
-def use_fast_paths(model: Any, precision: MixedPrecision) -> None:
-    """Install the fast paths that suit ``model`` and pass their self-tests. Report those that fail."""
+def checked_fast_paths(model: Any, precision: MixedPrecision) -> list[FastLayer]:
+    """Choose the attention, and return the layers that suit ``model`` and pass their self-tests. Report the others."""
     _suggest_kernels(model)
     with precision.autocast():
         if reason := probe_unmasked_attention(model):
@@ -62,6 +62,7 @@ def use_fast_paths(model: Any, precision: MixedPrecision) -> None:
     if precision.dtype == "bf16" and weight.requires_grad and suits_bf16_stream(model):
         use_bf16_stream(model)
         weight = weight.new_empty(0, dtype=torch.bfloat16)  # The self-tests get such inputs too.
+    passed = []
     for layer in FAST_LAYERS:
         if (has_adapters or not layer.needs_adapters) and any(map(layer.suits, model.modules())):
             fast, plain = (
@@ -72,13 +73,8 @@ def use_fast_paths(model: Any, precision: MixedPrecision) -> None:
                     f"the fast path for {layer.name} failed its self-test: training without it", reason=reason
                 )
             else:
-                layer.install(model)
-
-
-def installed_forwards(model: nn.Module) -> dict[nn.Module, Callable[..., Any]]:
-    """Return the modules that have a fast layer's ``forward``, with that function."""
-    fast = [layer.forward for layer in FAST_LAYERS]
-    return {each: each.forward for each in model.modules() if getattr(each.forward, "func", None) in fast}
+                passed.append(layer)
+    return passed
 
 
 def _suggest_kernels(model: Any) -> None:

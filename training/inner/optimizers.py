@@ -18,6 +18,7 @@ from torch import Tensor
 from torch.optim.adamw import adamw
 
 from gossamer.training.inner import whitening
+from gossamer.training.inner.memory.state_place import VISITING_VALUES, StatePlace
 from gossamer.training.inner.muon import orthogonalise_
 from gossamer.training.inner.rate_rules import RATE_FACTOR_MAX, UNSCALED, RateFactors
 from gossamer.training.layout import ParameterLayout, TensorSpan
@@ -64,15 +65,19 @@ def build_optimizer(
     gradient: Tensor,
     factors: RateFactors = UNSCALED,
     head: Collection[str] = (),
+    *,
+    state_on_host: bool = False,
 ) -> Optimizer:
     """Build the optimizer for a model whose parameters and gradients are views of ``live`` and ``gradient``.
 
-    ``head`` names the tensors of an output head, which Muon leaves to AdamW like the embeddings.
+    ``head`` names the tensors of an output head, which Muon leaves to AdamW like the embeddings. Only AdamW and
+    whitening can keep their ``state_on_host``.
     """
+    place = StatePlace(live.device, is_host=state_on_host)
     if isinstance(spec, AdamWSpec):
-        return AdamW(spec, layout.spans, live, gradient, factors)
+        return AdamW(spec, layout.spans, live, gradient, factors, place)
     if isinstance(spec, WhitenedSpec):
-        return Whitened(spec, layout, live, gradient, factors)
+        return Whitened(spec, layout, live, gradient, factors, place)
     if isinstance(spec, MuonSpec):
         return Muon(spec, layout, live, gradient, head)
     return Sgd(spec, layout, live, gradient)
@@ -106,12 +111,14 @@ class AdamW:
         live: Tensor,
         gradient: Tensor,
         factors: RateFactors = UNSCALED,
+        place: StatePlace | None = None,
     ) -> None:
         self._spec = spec
-        mean, square = (live.new_zeros(_size(spans)) for _ in range(2))
+        self._place = place or StatePlace(live.device)
+        mean, square = (self._place.zeros(_size(spans)) for _ in range(2))
         self.state = {"adam_mean": mean, "adam_square": square}
         blocks = list(_blocks(spans, partial(_settings_of, spec, factors)))
-        self._groups = []
+        self._groups: list[_ParameterGroup] = []
         for settings in dict.fromkeys(settings for _, _, settings in blocks):
             slices = [(full, local) for full, local, own in blocks if own == settings]
             group = _ParameterGroup(
@@ -122,26 +129,28 @@ class AdamW:
                 square=[square[local] for _, local in slices],
                 steps=[live.new_zeros(()) for _ in slices],
             )
-            self._groups.append(group)
+            self._groups += group.in_pieces() if self._place.is_host else [group]
 
     def take_step(self, rate: float, gain: float = 1.0) -> None:
         for group in self._groups:
-            adamw(
-                group.live,
-                group.gradient,
-                group.mean,
-                group.square,
-                [],
-                group.steps,
-                fused=True,
-                amsgrad=False,
-                beta1=scaled_momentum(self._spec.beta1, gain),
-                beta2=self._spec.beta2,
-                lr=min(group.settings.rate_factor * rate, group.settings.rate_max),
-                weight_decay=group.settings.weight_decay,
-                eps=EPSILON,
-                maximize=False,
-            )
+            with self._place.on_device([*group.mean, *group.square]) as moments:
+                adamw(
+                    group.live,
+                    group.gradient,
+                    list(moments[: len(group.mean)]),
+                    list(moments[len(group.mean) :]),
+                    [],
+                    group.steps,
+                    fused=True,
+                    amsgrad=False,
+                    beta1=scaled_momentum(self._spec.beta1, gain),
+                    beta2=self._spec.beta2,
+                    lr=min(group.settings.rate_factor * rate, group.settings.rate_max),
+                    weight_decay=group.settings.weight_decay,
+                    eps=EPSILON,
+                    maximize=False,
+                )
+        self._place.settle()
 
     def resume(self, step: int) -> None:
         for group in self._groups:
@@ -182,6 +191,13 @@ class _ParameterGroup:
     square: list[Tensor]
     steps: list[Tensor]
     """Step counters for bias correction; torch keeps one per block."""
+
+    def in_pieces(self) -> Iterator[_ParameterGroup]:
+        for *vectors, steps in zip(self.live, self.gradient, self.mean, self.square, self.steps, strict=True):
+            for live, gradient, mean, square in zip(
+                *(torch.split(each, VISITING_VALUES) for each in vectors), strict=True
+            ):
+                yield _ParameterGroup(self.settings, [live], [gradient], [mean], [square], [steps.clone()])
 
 
 def _blocks[T](
@@ -261,12 +277,13 @@ class Whitened:
         live: Tensor,
         gradient: Tensor,
         factors: RateFactors,
+        place: StatePlace,
     ) -> None:
         matrices = _adapter_matrices(layout)
         others = [span for span in layout.spans if span.name not in matrices]
         self._spec = spec
-        self._adamw = AdamW(spec, others, live, gradient, factors)
-        self._whitener = whitening.Whitener(list(matrices.values()), live.device)
+        self._adamw = AdamW(spec, others, live, gradient, factors, place)
+        self._whitener = whitening.Whitener(list(matrices.values()), live.device, place)
         self.state = self._whitener.state | self._adamw.state
         self._live, self._gradient = (
             [views[name] for name in matrices] for views in (layout.views(live), layout.views(gradient))

@@ -1,32 +1,50 @@
 """Decides whether and how a model fits in a device's memory.
 
-The fastest form that fits is chosen: resident, resident in 4 bits, streamed from RAM, or streamed from disk. Planning
+The first form that fits is chosen: resident, resident in 4 bits, streamed from RAM, or streamed from disk. Where a card
+is fast in 8 bits, they replace that form if they are faster, and replace 4 bits wherever they fit. Planning
 needs only the model's dimensions, so a model that is too large is rejected before it is downloaded.
 """
 
 from bisect import bisect_left
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from typing import Literal
+
+import torch
 
 from gossamer.training.devices.capabilities import DeviceCapabilities
 from gossamer.training.inner.memory.memory_estimate import host_memory_needed, memory_needed
 from gossamer.training.inner.memory.memory_plan import (
-    BF16_REMEDY,
-    FOUR_BIT_REMEDY,
     FitError,
     MemoryPlan,
     StreamSource,
+    precision_remedy,
 )
 from gossamer.training.inner.precision import HalfDtype
+from gossamer.training.inner.step_cost import step_cost
 from gossamer.training.inner.workload import Workload
-from gossamer.training.models.tuning.tuned_model import BaseDtype
+from gossamer.training.models.formats.table import (
+    FORMATS,
+    SMALLEST,
+    BaseDtype,
+    BaseSetting,
+    dtype_of,
+    plain_dtype,
+    setting_of,
+    speeds_on,
+)
 
 MEMORY_SHARE = 0.9
 """Fraction of the free memory that a plan may use."""
 
 MICRO_BATCH_TOKENS = 512
 """Target tokens per micro-batch. More do not speed up a CPU; with fewer, activation checkpointing pays off."""
+
+SPEED_UP_MIN = 1.1
+"""A model that fits in 16 bits is rounded to 8 only for this gain."""
+
+SMALL_PARAMETERS_MAX, SMALL_MEMORY_SHARE = 10**9, 0.25
+"""A model that is below both limits in 16 bits gains nothing from a quantized format."""
 
 CONTEXT_MIN = 64
 """The shortest context that an error message suggests."""
@@ -43,11 +61,13 @@ class Preferences:
     """``allow_half`` comes from the run spec, and the others are the node's settings of the same names."""
 
     allow_half: bool = True
-    base_precision: Literal["auto", "fp32", "bf16", "4bit"] = "auto"
+    base_precision: BaseSetting = "auto"
     base_streaming: Literal["auto", "off", "ram", "disk"] = "auto"
     checkpoint_activations: Literal["auto", "on", "off"] = "auto"
     forward_only: bool = False
     fast_paths: bool = True
+    compiles: bool = False
+    """True if resident layers will be compiled, which changes what is fastest."""
     can_be_keeper: bool = False
     """True for a member of an existing run, which can do without training but cannot change the spec."""
     earlier_dtype: BaseDtype | None = None
@@ -65,6 +85,12 @@ def plan_memory(
     return replace(plan, summary=_summary(machine, workload, plan))
 
 
+def may_quantize(machine: DeviceCapabilities, workload: Workload, earlier: BaseDtype | None) -> bool:
+    """Return whether the formats are considered, and so worth testing and timing."""
+    is_small = workload.parameters < min(SMALL_PARAMETERS_MAX, SMALL_MEMORY_SHARE * machine.memory / 2)
+    return not is_small or earlier in FORMATS
+
+
 def _first_that_fits(
     machine: DeviceCapabilities, workload: Workload, preferences: Preferences
 ) -> MemoryPlan | None:
@@ -73,16 +99,33 @@ def _first_that_fits(
         return None
     if workload.is_harmed_by_4_bits:  # Streaming from RAM costs only some speed.
         fitting.sort(key=lambda each: (each.stream_from == "disk", each.base_dtype == "nf4"))
+
+    def best(forms: Sequence[MemoryPlan]) -> MemoryPlan:
+        """Fill the first form, with the optimizer's state wherever that makes a step faster."""
+        first = forms[0].base_dtype, forms[0].stream_from
+        places = (each for each in forms if (each.base_dtype, each.stream_from) == first)
+        return min((_fill(machine, workload, each, preferences) for each in places), key=seconds)
+
+    def seconds(plan: MemoryPlan) -> float:
+        is_compiled = preferences.compiles and not plan.stream_from
+        return step_cost(workload, plan, machine.rates, is_compiled=is_compiled).total_s
+
     sources = (None, "ram", fitting[0].stream_from)
-    unchanged = (
+    if unchanged := [
         each
         for each in fitting
         if each.base_dtype == preferences.earlier_dtype and each.stream_from in sources
-    )
-    smallest = next(unchanged, fitting[0])
-    if smallest.stream_from:
-        return _fill_streamed(machine, workload, smallest)
-    return _fill_resident(machine, workload, smallest, preferences)
+    ]:
+        return best(unchanged)
+    eight = [each for each in fitting if each.base_dtype == "int8"]
+    others = [each for each in fitting if each.base_dtype != "int8"]
+    if not (eight and others):
+        return best(fitting)
+    challenger, usual = best(eight), best(others)
+    if usual.stream_from == "disk" or (usual.base_dtype == "nf4" and not challenger.stream_from):
+        return challenger
+    margin = 1.0 if usual.is_quantized else SPEED_UP_MIN
+    return challenger if margin * seconds(challenger) < seconds(usual) else usual
 
 
 def _candidates(
@@ -91,7 +134,12 @@ def _candidates(
     """Yield the permitted forms of the model, best first, each with the least memory that it can run in."""
     can_checkpoint = preferences.checkpoint_activations != "off"
     dtypes = _base_dtypes(machine, workload, preferences)
-    drafts = [_draft(machine, workload, dtype, preferences) for dtype in dtypes]
+    can_move_state = workload.frozen and workload.movable_state and not machine.shares_system_memory
+    drafts = [
+        replace(_draft(machine, workload, dtype, preferences), state_on_host=state_on_host)
+        for dtype in dtypes
+        for state_on_host in ((False, True) if can_move_state else (False,))
+    ]
     sources: list[StreamSource] = []
     if workload.frozen and workload.layers and preferences.base_streaming in ("ram", "disk"):
         sources = ["ram" if preferences.base_streaming == "ram" else "disk"]
@@ -101,24 +149,24 @@ def _candidates(
         if workload.frozen and workload.layers and preferences.base_streaming == "auto" and can_checkpoint:
             sources = ["disk"] if machine.shares_system_memory else ["ram", "disk"]
     if "bf16" in dtypes:  # Converting to fp32 would only double the transfers.
-        drafts = drafts[dtypes.index("bf16") :]
+        drafts = [each for each in drafts if each.base_dtype != "fp32"]
     for source in sources:
         for draft in drafts:
             # From disk, quantizing would be repeated in every pass, and would not shorten the reads.
-            if source == "ram" or draft.base_dtype != "nf4" or len(drafts) == 1:
+            if source == "ram" or not draft.is_quantized or len(dtypes) == 1:
                 yield replace(draft, checkpoint_activations=True, stream_from=source, pass_rows=1)
 
 
 def _base_dtypes(
     machine: DeviceCapabilities, workload: Workload, preferences: Preferences
 ) -> list[BaseDtype]:
-    """Return the permitted dtypes of the base model, fastest first."""
+    """Return the permitted dtypes of the base model, most accurate first."""
     if not workload.frozen:
         return ["fp32"]
-    if preferences.base_precision != "auto":
-        return ["nf4" if preferences.base_precision == "4bit" else preferences.base_precision]
-    if workload.is_four_bit:
-        return ["nf4"]
+    if chosen := dtype_of(preferences.base_precision):
+        return [chosen]
+    if workload.stored:
+        return [workload.stored.dtype]
     if not preferences.allow_half:
         return ["fp32"]
     dtypes: list[BaseDtype] = [_fast_half_dtype(machine, workload) or "fp32"]
@@ -126,14 +174,24 @@ def _base_dtypes(
         dtypes.append("bf16")
     if preferences.earlier_dtype == "fp32" and "fp32" not in dtypes:  # The home has moved to a newer machine.
         dtypes.insert(0, "fp32")
-    return [*dtypes, "nf4"] if machine.fast_4bit else dtypes
+    speeds = speeds_on(machine) if may_quantize(machine, workload, preferences.earlier_dtype) else {}
+    if speeds.get("int8", 1.0) < SPEED_UP_MIN and preferences.earlier_dtype != "int8":
+        speeds.pop("int8", None)
+    # Without gradients, steps follow differences between losses, which rounded inputs would drown.
+    return [
+        *dtypes,
+        *(each for each in speeds if not (preferences.forward_only and FORMATS[each].rounds_inputs)),
+    ]
 
 
 def _draft(
     machine: DeviceCapabilities, workload: Workload, dtype: BaseDtype, preferences: Preferences
 ) -> MemoryPlan:
     half = _fast_half_dtype(machine, workload) if preferences.allow_half else None
-    if (dtype, half) == ("bf16", "fp16") or (dtype, machine.device) == ("fp32", "cpu"):
+    if (dtype, half) == ("bf16", "fp16") or (plain_dtype(dtype, machine.device), machine.device) == (
+        torch.float32,
+        "cpu",
+    ):
         half = None
     return MemoryPlan(
         base_dtype=dtype,
@@ -142,6 +200,7 @@ def _draft(
         has_frozen_base=bool(workload.frozen),
         fast_paths=preferences.fast_paths,
         forward_only=preferences.forward_only,
+        device=machine.device,
     )
 
 
@@ -159,11 +218,11 @@ def _can_store_bf16(machine: DeviceCapabilities) -> bool:
 def _fits(machine: DeviceCapabilities, workload: Workload, plan: MemoryPlan) -> bool:
     if memory_needed(machine, workload, plan) > MEMORY_SHARE * machine.memory:
         return False
-    if plan.stream_from != "ram" or machine.shares_system_memory:
+    if machine.shares_system_memory or not (plan.stream_from == "ram" or plan.state_on_host):
         return True
-    # Layers that stay on the device need no RAM.
-    most_resident = replace(plan, resident_layers=_resident_layers(machine, workload, plan))
-    return host_memory_needed(workload, most_resident) <= MEMORY_SHARE * machine.host_memory
+    if plan.stream_from:  # Layers that stay on the device need no RAM.
+        plan = replace(plan, resident_layers=_resident_layers(machine, workload, plan))
+    return host_memory_needed(workload, plan) <= MEMORY_SHARE * machine.host_memory
 
 
 def _largest(limit: int, is_allowed: Callable[[int], bool]) -> int:
@@ -180,6 +239,14 @@ def _equal_rows(workload: Workload, rows_max: int) -> int:
     rows_min = max(_enough_rows(workload), rows_max // 2 + 1)
     divisors = (rows for rows in range(rows_min, rows_max + 1) if workload.batch % rows == 0)
     return max(divisors, default=rows_max)
+
+
+def _fill(
+    machine: DeviceCapabilities, workload: Workload, smallest: MemoryPlan, preferences: Preferences
+) -> MemoryPlan:
+    if smallest.stream_from:
+        return _fill_streamed(machine, workload, smallest)
+    return _fill_resident(machine, workload, smallest, preferences)
 
 
 def _fill_resident(
@@ -254,6 +321,8 @@ def _summary(machine: DeviceCapabilities, workload: Workload, plan: MemoryPlan) 
         layers = len(workload.layers)
         share = f" in {plan.checkpointed_layers(layers)} of {layers} layers" if plan.stored_layers else ""
         parts.append(f"activation checkpointing{share}")
+    if plan.state_on_host:
+        parts.append("the optimizer's state in RAM")
     if plan.forward_only:
         parts.append("forward passes only")
     needed = _gib(memory_needed(machine, workload, plan))
@@ -295,19 +364,21 @@ def _remedies(machine: DeviceCapabilities, workload: Workload, preferences: Pref
         "set base_streaming = auto in config.toml": replace(preferences, base_streaming="auto"),
     }
     if _can_store_bf16(machine):
-        settings[BF16_REMEDY] = replace(preferences, base_precision="bf16")
+        settings[precision_remedy("bf16")] = replace(preferences, base_precision="bf16")
     yield from (remedy for remedy, changed in settings.items() if fits(workload, changed))
     claimable = machine.claimable_memory
     if claimable > machine.memory and _first_that_fits(
         replace(machine, memory=claimable), workload, preferences
     ):
         yield f"close other programs    or set memory_bytes_max = {claimable} in config.toml, and macOS swaps them"
-    if in_4_bits := _first_that_fits(machine, workload, replace(preferences, base_precision="4bit")):
-        is_quantized_in_every_pass = in_4_bits.stream_from == "disk" and not workload.is_four_bit
+    if rounded := _first_that_fits(
+        machine, workload, replace(preferences, base_precision=setting_of(SMALLEST))
+    ):
+        is_quantized_in_every_pass = rounded.stream_from == "disk" and not workload.stored
         yield (
-            "choose a checkpoint that is in 4 bits (bitsandbytes)"
+            f"choose a checkpoint that is in {FORMATS[SMALLEST].label} (bitsandbytes)"
             if is_quantized_in_every_pass
-            else FOUR_BIT_REMEDY
+            else precision_remedy(SMALLEST)
         )
     if preferences.can_be_keeper:
         yield KEEPER_REMEDY

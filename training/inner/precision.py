@@ -13,6 +13,8 @@ import structlog
 import torch
 from torch import Tensor, nn
 
+from gossamer.training.models.formats.frozen_linear import FrozenLinear
+
 type HalfDtype = Literal["bf16", "fp16"]
 HALF_DTYPES: dict[HalfDtype, torch.dtype] = {"bf16": torch.bfloat16, "fp16": torch.float16}
 
@@ -33,8 +35,10 @@ class MixedPrecision:
         self._model = model
         self._device = device
         if dtype == "fp16":
-            _convert_frozen(model, torch.bfloat16, torch.float16)  # The unquantized layers of a 4-bit model.
-        _set_4bit_compute_dtype(model, HALF_DTYPES[dtype] if dtype else torch.float32)
+            _convert_frozen(
+                model, torch.bfloat16, torch.float16
+            )  # The unquantized layers of a quantized model.
+        _set_compute_dtype(model, HALF_DTYPES[dtype] if dtype else torch.float32)
 
     def autocast(self) -> contextlib.AbstractContextManager[Any]:
         if not self.dtype:
@@ -65,7 +69,7 @@ class MixedPrecision:
         """Compute in fp32 from now on. Frozen fp16 weights become bf16, which has the same size and more range."""
         self.dtype = None
         has_half_weights = _convert_frozen(self._model, torch.float16, torch.bfloat16)
-        _set_4bit_compute_dtype(self._model, torch.float32)
+        _set_compute_dtype(self._model, torch.float32)
         fallback = "bf16" if has_half_weights else "fp32"
         log.warning(f"this model overflows in fp16: continuing in {fallback}, which is slower on this GPU")
 
@@ -82,8 +86,8 @@ def _convert_frozen(model: nn.Module, source: torch.dtype, target: torch.dtype) 
     return bool(tensors)
 
 
-def _set_4bit_compute_dtype(model: Any, dtype: torch.dtype) -> None:
-    """Set the dtype in which the layers of bitsandbytes multiply their dequantized weights."""
+def _set_compute_dtype(model: Any, dtype: torch.dtype) -> None:
+    """Set the dtype in which quantized layers multiply without autocast."""
     for module in model.modules():
-        if type(module).__name__ == "Linear4bit":
+        if isinstance(module, FrozenLinear):
             module.compute_dtype = dtype

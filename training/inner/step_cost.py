@@ -1,13 +1,16 @@
-"""Predicts the time of a training step, and how much of it streaming adds."""
+"""Predicts the time of a training step. The planner, the doctor and the manual's tables all use this estimate."""
 
 import math
-from dataclasses import dataclass
+from collections.abc import Mapping
+from dataclasses import dataclass, field, replace
 
+from gossamer.training.devices.speed import Rates
 from gossamer.training.inner import muon
 from gossamer.training.inner.loss import chunk_tokens
 from gossamer.training.inner.memory.memory_estimate import has_bf16_stream, streamed_bytes
 from gossamer.training.inner.memory.memory_plan import FitError, MemoryPlan
 from gossamer.training.inner.workload import Workload
+from gossamer.training.models.formats.table import speed_of
 
 PRODUCT_SHARE = 0.6
 """The share of a large matrix product's speed that a training step is assumed to reach, unless it is itemized."""
@@ -23,8 +26,14 @@ CAST_BYTES, UPDATE_BYTES = 26, 120
 COMPILED_TRAFFIC_SHARE = 1 / 3
 """The share of the activations' and logits' traffic that is assumed to remain in fused kernels."""
 
+ADAPTER_SHARE = 0.5
+"""The share of a large product's speed that the thin ones of adapters reach."""
+FROZEN_ACTIVATION_BYTES, COMPILED_FROZEN_ACTIVATION_BYTES = 25, 9
+"""The memory traffic per saved value under adapters, apart from that of the products."""
+
 LAYER_OPERATORS, RECURRENT_LAYER_OPERATORS = 100, 200
 """The operators in one pass through a typical layer. With few tokens, launching them takes longer than computing."""
+COMPILED_OPERATORS_SHARE = 0.5
 
 WAIT_S_MAX, SPEED_SHARE_MIN = 300.0, 0.1
 """A disk is too slow if each step would wait this long for it, and run at less than this share of its speed."""
@@ -38,6 +47,9 @@ class StepCost:
     compute_s: float
     wait_s: float = 0.0
     """The time in which the device waits for streamed layers."""
+
+    parts: Mapping[str, float] = field(default_factory=dict)
+    """The device's seconds by kind of work. It is idle for the rest of ``compute_s``, waiting for the host."""
 
     @property
     def total_s(self) -> float:
@@ -53,67 +65,122 @@ class StepCost:
         return self.wait_s > WAIT_S_MAX and self.speed_share < SPEED_SHARE_MIN
 
 
+@dataclass(frozen=True, slots=True)
+class _Work:
+    """The seconds per token for one kind of work."""
+
+    forward: float
+    backward: float
+    is_in_layers: bool = True
+
+
 def step_cost(
     workload: Workload,
     plan: MemoryPlan,
-    operations_per_s: float,
-    bytes_per_s: float,
-    operator_s: float = 0.0,
+    rates: Rates,
     *,
-    memory_bytes_per_s: float | None = None,
+    read_bytes_per_s: float = math.inf,
     is_compiled: bool = False,
 ) -> StepCost:
-    """``operations_per_s`` is the speed of a matrix product, and ``bytes_per_s`` that at which layers arrive.
-
-    With the bandwidth of the device's memory, a step that ``is_itemized`` is estimated from its traffic too.
-    """
-    tokens = workload.step_rows * workload.context
-    forward_s = 2 * workload.active * tokens / (PRODUCT_SHARE * operations_per_s)
-    update_s = muon.operations(workload.orthogonalized, in_bf16=plan.autocast == "bf16") / operations_per_s
-    if memory_bytes_per_s and is_itemized(workload, plan):
-        token_s = _operations_per_token(workload) / operations_per_s
-        token_s += _bytes_per_token(workload, plan, is_compiled=is_compiled) / memory_bytes_per_s
-        forward_s = tokens * token_s / 3  # The backward pass takes twice as long.
-        update_s += UPDATE_BYTES * workload.trained / memory_bytes_per_s
-    layers = len(workload.layers) or 1
-    backward_s = forward_s * (1 + (not workload.frozen) + plan.checkpointed_layers(layers) / layers)
+    """``read_bytes_per_s`` is the speed of the disk, if layers are streamed from there."""
+    tokens, layers = workload.step_rows * workload.context, len(workload.layers) or 1
+    repeated = plan.checkpointed_layers(layers) / layers
+    work = _work_per_token(workload, plan, rates, is_compiled=is_compiled)
+    forward = {kind: tokens * each.forward for kind, each in work.items()}
+    backward = {
+        kind: tokens * (each.backward + each.forward * repeated * each.is_in_layers)
+        for kind, each in work.items()
+    }
     operators = RECURRENT_LAYER_OPERATORS if workload.has_recurrence else LAYER_OPERATORS
-    launch_s = operator_s * operators * workload.accumulate * -(-workload.batch // plan.rows)
-    forward_s = max(forward_s, launch_s * layers)
-    backward_s = max(backward_s, launch_s * (layers + plan.checkpointed_layers(layers)))
-    compute_s = forward_s + backward_s + update_s
-    if not plan.stream_from:
-        return StepCost(tokens, compute_s)
-    passes = -(-workload.step_rows // (plan.pass_rows or workload.step_rows))
-    # A checkpoint is read in its own format, which is taken to have 16 bits unless it is quantized.
-    stored = MemoryPlan(
-        "nf4" if workload.is_four_bit else "bf16", None, 1, resident_layers=plan.resident_layers
+    launch_s = rates.operator_s * operators * layers * workload.accumulate * -(-workload.batch // plan.rows)
+    launch_s *= COMPILED_OPERATORS_SHARE if is_compiled else 1
+    forward_s = max(sum(forward.values()), launch_s)
+    backward_s = max(sum(backward.values()), launch_s * (1 + repeated))
+    update_s = _update_s(workload, plan, rates)
+    transfer_s = _transfer_s(workload, plan, rates.upload_bytes_per_s, read_bytes_per_s)
+    return StepCost(
+        tokens,
+        forward_s + backward_s + update_s,
+        max(0, transfer_s - forward_s) + max(0, transfer_s - backward_s),
+        {kind: forward[kind] + backward[kind] for kind in work} | {"update": update_s},
     )
-    transfer_s = (
-        passes * streamed_bytes(workload, stored if plan.stream_from == "disk" else plan) / bytes_per_s
-    )
-    return StepCost(tokens, compute_s, max(0, transfer_s - forward_s) + max(0, transfer_s - backward_s))
 
 
-def is_itemized(workload: Workload, plan: MemoryPlan) -> bool:
-    """Models that a GPU trains whole are narrow, so their time depends on much more than their products."""
-    return bool(plan.autocast) and not workload.frozen
+def is_itemized(plan: MemoryPlan) -> bool:
+    """In 16 bits, products are so fast that a step's time depends on much else."""
+    return bool(plan.autocast)
 
 
-def _operations_per_token(workload: Workload) -> float:
-    scores = ATTENDED_SHARE * workload.context * len(workload.layers)
-    return 6 * workload.active + ATTENTION_OPERATIONS * scores * workload.width
+def _work_per_token(
+    workload: Workload, plan: MemoryPlan, rates: Rates, *, is_compiled: bool
+) -> dict[str, _Work]:
+    operation_s, gradients = 1 / rates.operations_per_s, 1 if workload.frozen else 2
+    if not (rates.memory_bytes_per_s and is_itemized(plan)):
+        forward_s = 2 * workload.active * operation_s / PRODUCT_SHARE
+        return {"products": _Work(forward_s, gradients * forward_s)}
+    byte_s, head = 1 / rates.memory_bytes_per_s, workload.vocabulary * workload.width
+    quantized = min(workload.active - head, sum(layer.quantizable for layer in workload.layers))
+    weights = workload.active - head - quantized + quantized / speed_of(plan.base_dtype, rates)
+    scores = ATTENDED_SHARE * workload.context * len(workload.layers) * workload.width
+    attention_s = ATTENTION_OPERATIONS * scores * operation_s
+    traffic_s = _activation_bytes(workload, plan, is_compiled=is_compiled) * byte_s
+    head_s = 2 * (head + workload.trained_head_values) * operation_s
+    logits_s = LOGIT_BYTES * workload.vocabulary * (COMPILED_TRAFFIC_SHARE if is_compiled else 1) * byte_s
+    work = {
+        "products": _Work(2 * weights * operation_s, 2 * gradients * weights * operation_s),
+        "attention": _Work(attention_s * 2 / 7, attention_s * 5 / 7),
+        "activations": _Work(traffic_s / 3, traffic_s * 2 / 3),
+        "head and loss": _Work(
+            head_s + logits_s / 3, gradients * head_s + logits_s * 2 / 3, is_in_layers=False
+        ),
+        "casts": _Work(0, _cast_bytes(workload, plan) * byte_s),
+    }
+    if workload.frozen:
+        adapters = max(0, workload.trained - 2 * workload.trained_head_values)
+        adapter_s = 2 * adapters * operation_s / ADAPTER_SHARE
+        work["adapters"] = _Work(adapter_s, 2 * adapter_s)
+    return work
 
 
-def _bytes_per_token(workload: Workload, plan: MemoryPlan, *, is_compiled: bool) -> float:
+def _activation_bytes(workload: Workload, plan: MemoryPlan, *, is_compiled: bool) -> float:
     saved = workload.fused_activations or workload.activations
     values = len(workload.layers) * (saved.inputs + saved.outputs + saved.fp32)
+    if workload.frozen:
+        return values * (COMPILED_FROZEN_ACTIVATION_BYTES if is_compiled else FROZEN_ACTIVATION_BYTES)
     value_bytes = ACTIVATION_BYTES if has_bf16_stream(workload, plan) else FP32_STREAM_ACTIVATION_BYTES
-    fusible = value_bytes * values + LOGIT_BYTES * workload.vocabulary
+    return values * value_bytes * (COMPILED_TRAFFIC_SHARE if is_compiled else 1)
+
+
+def _cast_bytes(workload: Workload, plan: MemoryPlan) -> float:
+    """A micro-batch casts each trained weight and sums its gradient. Each chunk of logits does so for the head."""
     tokens = plan.rows * workload.context
-    chunks = math.ceil(tokens / chunk_tokens(workload.vocabulary, is_trained=True))
-    cast = sum(layer.total for layer in workload.layers) + chunks * workload.vocabulary * workload.width
-    return fusible * (COMPILED_TRAFFIC_SHARE if is_compiled else 1) + CAST_BYTES * cast / tokens
+    chunks = math.ceil(tokens / chunk_tokens(workload.vocabulary, is_trained=not workload.frozen))
+    head = workload.trained_head_values if workload.frozen else workload.vocabulary * workload.width
+    rest = workload.trained - head if workload.frozen else sum(layer.total for layer in workload.layers)
+    return CAST_BYTES * (rest + chunks * head) / tokens
+
+
+def _update_s(workload: Workload, plan: MemoryPlan, rates: Rates) -> float:
+    seconds = (
+        muon.operations(workload.orthogonalized, in_bf16=plan.autocast == "bf16") / rates.operations_per_s
+    )
+    if rates.memory_bytes_per_s and is_itemized(plan):
+        seconds += UPDATE_BYTES * workload.trained / rates.memory_bytes_per_s
+    return seconds + (2 * 4 * workload.movable_state / rates.upload_bytes_per_s if plan.state_on_host else 0)
+
+
+def _transfer_s(
+    workload: Workload, plan: MemoryPlan, upload_bytes_per_s: float, read_bytes_per_s: float
+) -> float:
+    """Return the time in which the streamed layers arrive for all forward passes of a step."""
+    if not plan.stream_from:
+        return 0.0
+    passes = -(-workload.step_rows // (plan.pass_rows or workload.step_rows))
+    if plan.stream_from == "ram":
+        return passes * streamed_bytes(workload, plan) / upload_bytes_per_s
+    # A checkpoint is read in its own format, which is taken to have 16 bits unless it is quantized.
+    stored = replace(plan, base_dtype=workload.stored.dtype if workload.stored else "bf16")
+    return passes * streamed_bytes(workload, stored) / read_bytes_per_s
 
 
 def describe_cost(cost: StepCost, workload: Workload, plan: MemoryPlan, bytes_per_s: float) -> str:

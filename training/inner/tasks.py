@@ -28,10 +28,10 @@ from gossamer.training.inner.execution import streaming_of
 from gossamer.training.inner.language_task import LanguageTask, first_rows, source_of
 from gossamer.training.inner.memory.memory_plan import MemoryPlan
 from gossamer.training.models.builtin.registry import builtin_model
+from gossamer.training.models.formats.table import BaseDtype
 from gossamer.training.models.pretrained import Pretrained
 from gossamer.training.models.streaming.layer_stream import Streaming
 from gossamer.training.models.streaming.loading import FrozenBase
-from gossamer.training.models.tuning.tuned_model import BaseDtype
 from gossamer.training.spec.models import GptSpec, HuggingFaceSpec, MlpSpec
 from gossamer.training.spec.run_spec import RunSpec
 from gossamer.training.spec.sections import NpzDataSpec

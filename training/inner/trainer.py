@@ -247,7 +247,13 @@ class Trainer:
         factors = _rate_factors(self.spec, self.task, self.layout)
         heads = _head_names(self.spec, self.task)
         self._optimizer = build_optimizer(
-            self.spec.optimizer, self.layout, self._live, self._gradient, factors, heads
+            self.spec.optimizer,
+            self.layout,
+            self._live,
+            self._gradient,
+            factors,
+            heads,
+            state_on_host=bool(plan and plan.state_on_host),
         )
 
     @property

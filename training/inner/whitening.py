@@ -9,17 +9,20 @@ Matrices of equal shape are processed together. Only the periodic eigendecomposi
 Shape suffixes: N matrices, R rank, W width, K leading directions.
 """
 
+import contextlib
 import math
 import re
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass
-from typing import Literal, NamedTuple
+from dataclasses import dataclass, replace
+from typing import Any, Literal, NamedTuple
 
 import structlog
 import torch
 from torch import Tensor
 from torch.nn import functional as F
+
+from gossamer.training.inner.memory.state_place import VISITING_VALUES, StatePlace
 
 EIGH_SIZE_MAX = 32
 """CUDA batches eigendecompositions up to this size. It limits the leading directions, and the blocks of a high rank."""
@@ -36,9 +39,6 @@ WIDTH_POWER = 0.75
 DAMPING = 1e-3
 """Added to variances whose mean is 1."""
 
-ELEMENTS_AT_ONCE = 1 << 23
-"""Elements per stack of matrices. A step holds two temporary copies of one stack."""
-
 NEGLIGIBLE = 1e-12
 """The lower clamp on divisors. Smaller state is flushed to zero, because CPUs process denormals slowly."""
 
@@ -53,6 +53,9 @@ STATE_RANGES = {
     "rank_whitener": (-1e2, 1e2),
 }
 """Training stays far within these bounds."""
+
+LARGE_STATE = ("momentum", "sketch", "basis")
+"""The rest always stays on the device."""
 
 SOLVER_DTYPES = {} if torch.version.hip else {"cuda": torch.float64}
 """The eigenvalues' range needs fp64. Only NVIDIA GPUs are relied on for that and for a batched solver."""
@@ -121,8 +124,11 @@ def apply_updates(weights: list[Tensor], updates: list[Tensor], rate: float, wei
 class Whitener:
     """The whitening state of some matrices on one device. ``state`` and ``steps`` are enough to resume."""
 
-    def __init__(self, matrices: Sequence[AdapterMatrix], device: torch.device) -> None:
+    def __init__(
+        self, matrices: Sequence[AdapterMatrix], device: torch.device, place: StatePlace | None = None
+    ) -> None:
         self.steps = 0
+        self._place = place or StatePlace(device)
         self.state: dict[str, Tensor] = {}
         """Flat fp32 vectors, ordered by the first appearance of each shape, and then by matrix."""
         self.matrix_states: list[dict[str, Tensor]] = [{} for _ in matrices]
@@ -132,12 +138,13 @@ class Whitener:
         for name in STATE_RANGES:
             shapes = [(len(indices), *matrix.state_shapes[name]) for matrix, indices in groups]
             sizes = list(map(math.prod, shapes))
-            self.state[name] = torch.zeros(sum(sizes), dtype=torch.float32, device=device)
+            self.state[name] = (self._place if name in LARGE_STATE else StatePlace(device)).zeros(sum(sizes))
             for stacked, part, shape in zip(views, torch.split(self.state[name], sizes), shapes, strict=True):
                 stacked[name] = part.view(shape)
         self._stacks = []
         for (matrix, indices), stacked in zip(groups, views, strict=True):
-            self._stacks.append(_Stack(matrix.side, indices, **stacked))
+            self._stacks.append(stack := _Stack(matrix.side, indices, **stacked))
+            stack.initialize()
             for position, index in enumerate(indices):
                 self.matrix_states[index] = {name: view[position] for name, view in stacked.items()}
 
@@ -146,28 +153,43 @@ class Whitener:
     ) -> list[Tensor]:
         """Take a step, and return what to subtract from each matrix per unit of learning rate.
 
-        The results are views of the state, with an RMS of at most 1. A gradient that is not finite counts as zero.
-        A caller that knows that all ``are_finite`` saves a pass over them.
+        The results have an RMS of at most 1. They are views of the state or, if that is on the host, they overwrite
+        ``gradients``. A gradient that is not finite counts as zero. A caller that knows that all ``are_finite`` saves a
+        pass over them.
         """
         self.steps += 1
-        for stack in self._stacks:
-            stack.add(
-                [gradients[index] for index in stack.indices], self.steps, momentum, are_finite=are_finite
-            )
-        if self.steps <= EARLY_REFRESHES or self.steps % REFRESH_STEPS == 0:
-            self._refresh()
-        return [state["momentum"] for state in self.matrix_states]
+        refreshes, grams = self.steps <= EARLY_REFRESHES or self.steps % REFRESH_STEPS == 0, []
+        for kept in self._stacks:
+            own = [gradients[index] for index in kept.indices]
+            with self._on_device(kept, LARGE_STATE) as stack:
+                stack.add(own, self.steps, momentum, are_finite=are_finite)
+                if refreshes:
+                    grams.append(stack.sketch_gram())
+                    torch.hardshrink(stack.momentum, NEGLIGIBLE, out=stack.momentum)
+                if self._place.is_host:
+                    torch._foreach_copy_(own, stack.momentum.unbind())
+        if refreshes:
+            self._refresh(grams)
+        self._place.settle()
+        return list(gradients) if self._place.is_host else [state["momentum"] for state in self.matrix_states]
 
-    def _refresh(self) -> None:
-        grams = [stack.sketch_gram() for stack in self._stacks]
-        for stack, (squares, vectors) in zip(self._stacks, _eigenpairs(grams), strict=True):
-            stack.rotate_basis(squares, vectors)
+    @contextlib.contextmanager
+    def _on_device(self, stack: _Stack, names: Sequence[str]) -> Iterator[_Stack]:
+        with self._place.on_device([getattr(stack, name) for name in names]) as tensors:
+            visiting: dict[str, Any] = dict(zip(names, tensors, strict=True))
+            yield replace(stack, **visiting)
+
+    def _refresh(self, grams: Sequence[Tensor]) -> None:
+        for kept, (squares, vectors) in zip(self._stacks, _eigenpairs(grams), strict=True):
+            with self._on_device(kept, ("sketch", "basis")) as stack:
+                stack.rotate_basis(squares, vectors)
+                torch.hardshrink(stack.basis, NEGLIGIBLE, out=stack.basis)
         covariances = [block for stack in self._stacks for block in _diagonal_blocks(stack.rank_covariance)]
         whiteners = [block for stack in self._stacks for block in _diagonal_blocks(stack.rank_whitener)]
         for whitener, (values, vectors) in zip(whiteners, _eigenpairs(covariances), strict=True):
             relative = values / values.mean(1, keepdim=True)
             whitener.copy_((vectors * (relative + DAMPING).rsqrt()[:, None]) @ vectors.mT)
-        for name in ("momentum", "trace", "basis", "rank_covariance"):
+        for name in ("trace", "rank_covariance"):
             torch.hardshrink(self.state[name], NEGLIGIBLE, out=self.state[name])
 
 
@@ -190,7 +212,7 @@ class _Stack:
     rank_covariance: Tensor
     rank_whitener: Tensor
 
-    def __post_init__(self) -> None:
+    def initialize(self) -> None:
         noise_KW = torch.empty(self.basis.shape[1:], dtype=torch.float32, device="cpu")
         noise_KW.normal_(generator=torch.Generator().manual_seed(0))
         self.basis.copy_(F.normalize(noise_KW).to(self.basis.device))
@@ -254,7 +276,7 @@ def _equal_matrices(matrices: Sequence[AdapterMatrix]) -> Iterator[tuple[Adapter
     for index, matrix in enumerate(matrices):
         by_shape[matrix].append(index)
     for matrix, indices in by_shape.items():
-        count = max(1, ELEMENTS_AT_ONCE // math.prod(matrix.shape))
+        count = max(1, VISITING_VALUES // math.prod(matrix.shape))
         for start in range(0, len(indices), count):
             yield matrix, indices[start : start + count]
 

@@ -10,19 +10,19 @@ from msgspec import UNSET
 from torch import nn
 
 from gossamer.training.inner.private.record_gradients import record_gradient_values
-from gossamer.training.inner.whitening import AdapterMatrix, extra_state
+from gossamer.training.inner.whitening import LARGE_STATE, STATE_RANGES, AdapterMatrix, extra_state
 from gossamer.training.models import huggingface
 from gossamer.training.models.adapters import lora
 from gossamer.training.models.definition.host_tables import lookup_tables
-from gossamer.training.models.definition.pretrained_config import OVERFLOW_IN_FP16, is_four_bit
-from gossamer.training.models.definition.towers import trainable_modules, unused_parameters
+from gossamer.training.models.definition.pretrained_config import OVERFLOW_IN_FP16
+from gossamer.training.models.definition.towers import decoder_layers, trainable_modules, unused_parameters
+from gossamer.training.models.formats.table import StoredFormat, stored_format
 from gossamer.training.models.forward import fused_layers
 from gossamer.training.models.forward.residual_stream import suits_bf16_stream
 from gossamer.training.models.forward.separate_documents import can_separate
-from gossamer.training.models.streaming.base_reader import decoder_layers_path
 from gossamer.training.spec.models import CustomSpec, GptSpec, HuggingFaceSpec, MlpSpec
 from gossamer.training.spec.run_spec import RunSpec
-from gossamer.training.spec.sections import MuonSpec, WhitenedSpec
+from gossamer.training.spec.sections import AdamWSpec, MuonSpec, WhitenedSpec
 from gossamer.training.spec.step_plan import StepPlan
 
 HARMED_BY_4_BITS = ("qwen3_5",)
@@ -45,7 +45,7 @@ _PYTHON_GELUS = ("NewGELUActivation", "FastGELUActivation", "BloomGelu")
 class ParameterCount:
     total: int
     quantizable: int = 0
-    """Those that shrink in 4 bits. Embeddings, the output head and fused experts stay in 16 bits."""
+    """Those that a quantized format shrinks. Embeddings, the output head and fused experts stay in 16 bits."""
     in_mxfp4: int = 0
     in_fp8: int = 0
     """Those that the checkpoint stores in these formats. A streamed layer keeps them so until it is on the device."""
@@ -107,11 +107,10 @@ class Workload:
     has_experts: bool = False
     caps_logits: bool = False
     overflows_in_fp16: bool = False
-    is_four_bit: bool = False
+    stored: StoredFormat | None = None
     is_harmed_by_4_bits: bool = False
-    """True if the checkpoint is already quantized."""
-    has_fp32_scales: bool = False
-    """True if it is quantized without double quantization."""
+    movable_state: int = 0
+    """The fp32 values of the optimizer's state that can wait in host memory."""
 
     @property
     def parameters(self) -> int:
@@ -139,9 +138,9 @@ def workload_of(spec: RunSpec, config: str | None = None) -> Workload | None:
     assert config is not None, "a Hugging Face model needs its config"
     info = huggingface.inspect_config(config, model.context)
     fields, skeleton = json.loads(config), info.skeleton
-    text_config, layers = skeleton.config.get_text_config(), _decoder_layers(skeleton)
-    four_bit = fields["quantization_config"] if is_four_bit(config) else {}
-    quantized = _quantized_weights(skeleton, four_bit.get("llm_int8_skip_modules"))
+    text_config, layers = skeleton.config.get_text_config(), decoder_layers(skeleton)
+    stored = stored_format(config)
+    quantized = _quantized_weights(skeleton, stored and stored.skipped)
     in_layers = {parameter for layer in layers for parameter in layer.parameters()}
     heads = _largest(text_config, "num_attention_heads")
     routed = _largest(text_config, "num_experts_per_tok", "top_k_experts", "moe_topk", "moe_k")
@@ -159,6 +158,7 @@ def workload_of(spec: RunSpec, config: str | None = None) -> Workload | None:
     )
     trained = info.trained(model.lora, freeze_towers=model.freeze_towers)
     whitened = _whitened_matrices(skeleton, model) if isinstance(spec.optimizer, WhitenedSpec) else []
+    can_move_state = isinstance(spec.optimizer, AdamWSpec | WhitenedSpec) and not spec.one_byte
     trained_rows = len(model.lora.row_ids) + len(model.lora.train_tokens or ()) if model.lora else 0
     return Workload(
         layers=tuple(_count_layers(skeleton, quantized, fields.get("quantization_config") or {})),
@@ -170,7 +170,7 @@ def workload_of(spec: RunSpec, config: str | None = None) -> Workload | None:
         trained=trained,
         extra_state=extra_state(whitened),
         record_gradients=record_gradient_values(trained, spec.train.batch) if spec.privacy else 0,
-        state_share=_state_share(whitened, trained),
+        state_share=min(1.0, _state_values(whitened, trained, STATE_RANGES) / (2 * trained)),
         trained_head_values=trained_rows * info.width,
         active=sum(_active_parameters(layer, routed) for layer in layers) + info.vocabulary * info.width,
         largest_matrix=max((weight.numel() for weight in quantized), default=0),
@@ -189,9 +189,9 @@ def workload_of(spec: RunSpec, config: str | None = None) -> Workload | None:
         caps_logits=bool(getattr(text_config, "final_logit_softcapping", None)),
         # With differential privacy, the loss scale of fp16 would depend on the records.
         overflows_in_fp16=bool(spec.privacy) or str(fields.get("model_type")).startswith(OVERFLOW_IN_FP16),
-        is_four_bit=bool(four_bit),
+        stored=stored,
         is_harmed_by_4_bits=str(fields.get("model_type")).startswith(HARMED_BY_4_BITS),
-        has_fp32_scales=bool(four_bit) and not four_bit.get("bnb_4bit_use_double_quant"),
+        movable_state=_state_values(whitened, trained, LARGE_STATE) if can_move_state else 0,
     )
 
 
@@ -201,11 +201,10 @@ def _whitened_matrices(skeleton: Any, model: HuggingFaceSpec) -> list[AdapterMat
     return [AdapterMatrix(*matrix) for matrix in matrices]
 
 
-def _state_share(whitened: Collection[AdapterMatrix], trained: int) -> float:
-    """The parameters that are not ``whitened`` have AdamW's state."""
-    state = sum(math.prod(shape) for each in whitened for shape in each.state_shapes.values())
-    others = trained - sum(math.prod(each.shape) for each in whitened)
-    return min(1.0, (state + 2 * others) / (2 * trained))
+def _state_values(whitened: Collection[AdapterMatrix], trained: int, names: Collection[str]) -> int:
+    """Count the state under ``names`` of the ``whitened`` matrices, and AdamW's of all other parameters."""
+    state = sum(math.prod(each.state_shapes[name]) for each in whitened for name in names)
+    return state + 2 * (trained - sum(math.prod(each.shape) for each in whitened))
 
 
 def _muon_matrices(skeleton: Any, model: HuggingFaceSpec) -> tuple[tuple[int, ...], ...]:
@@ -240,11 +239,6 @@ def _gpt_workload(model: GptSpec, batch: int, accumulate: int, *, uses_muon: boo
     )
 
 
-def _decoder_layers(model: Any) -> list[nn.Module]:
-    path = decoder_layers_path(model)
-    return [] if path is None else list(model.get_submodule(path).children())
-
-
 def _quantized_weights(model: Any, skipped: object) -> set[nn.Parameter]:
     """Return the weights of the linear layers, except those under a name in the list ``skipped``."""
     names = [_comparable(str(name)) for name in skipped] if isinstance(skipped, list) else []
@@ -268,7 +262,7 @@ def _count_layers(
     """``stored`` is the checkpoint's ``quantization_config``."""
     method = stored.get("quant_method")
     linear = _quantized_weights(model, stored.get("modules_to_not_convert")) if method == "fp8" else set()
-    for layer in _decoder_layers(model):
+    for layer in decoder_layers(model):
         experts = sum(
             weight.numel() for name, weight in layer.named_parameters() if _is_experts(name, weight)
         )

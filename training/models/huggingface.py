@@ -34,12 +34,11 @@ from gossamer.training.models.definition.pretrained_config import (
     PretrainedError,
     canonical_config,
     faulty_config,
-    is_four_bit,
     model_fields,
     unusable,
 )
 from gossamer.training.models.definition.towers import TRAINED_BY_DEFAULT, is_multimodal
-from gossamer.training.models.formats import four_bit
+from gossamer.training.models.formats.table import FORMATS, BaseDtype, stored_format
 from gossamer.training.spec.models import LoraSpec
 
 NEWER_LIBRARY = ["update gossamer", f"or try a newer version: {upgrade_command('transformers')}"]
@@ -96,8 +95,8 @@ def inspect_config(config: str, context: int) -> ModelInfo:
     architecture or quantization, or does not support that context length.
     """
     model = build(canonical_config(config, "the config of this model"), torch.device("meta"))
-    if is_four_bit(config):
-        _check_four_bit(model)
+    if stored := stored_format(config):
+        _check_quantized(model, stored.dtype)
     fields = model.config.get_text_config()
     positions = getattr(fields, "max_position_embeddings", None)
     trainable = getattr(fields, TRAINABLE_CONTEXT, None)
@@ -121,14 +120,14 @@ def inspect_config(config: str, context: int) -> ModelInfo:
     )
 
 
-def _check_four_bit(model: Any) -> None:
-    """Raise PretrainedError unless a 4-bit checkpoint of ``model`` can be read here."""
-    four_bit.library()
+def _check_quantized(model: Any, dtype: BaseDtype) -> None:
+    """Raise PretrainedError unless a checkpoint of ``model`` in this format can be read here."""
+    (kind := FORMATS[dtype]).require()
     if not all(isinstance(layer, nn.Linear) for _, layer in lora.linear_layers(model)):
         raise PretrainedError(
-            f"4-bit checkpoints of {type(model).__name__} are not supported",
+            f"checkpoints of {type(model).__name__} in {kind.label} are not supported",
             why="bitsandbytes stores the weights of its Conv1D layers transposed",
-            fix="choose the unquantized model, and set base_precision = 4bit in config.toml",
+            fix=f"choose the unquantized model, and set base_precision = {kind.setting} in config.toml",
         )
 
 

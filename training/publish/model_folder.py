@@ -24,6 +24,7 @@ from gossamer.training.models.adapters import lora, token_deltas
 from gossamer.training.models.definition.pretrained_config import CONFIG
 from gossamer.training.models.definition.towers import is_multimodal
 from gossamer.training.models.formats.original_folder import original_folder
+from gossamer.training.models.formats.table import BaseDtype
 from gossamer.training.models.loading import pretrained_weights
 from gossamer.training.models.loading.adapter_folder import ADAPTER_CONFIG, ADAPTER_WEIGHTS, OWN_FOLDER
 from gossamer.training.models.tuning.tuned_checkpoint import tuned_config, tuned_layout, tuned_tensors
@@ -65,7 +66,7 @@ def write_model(
     history: History | None = None,
     dtype: torch.dtype | None = None,
     has_base: bool = True,
-    rounded: bool = False,
+    rounded: BaseDtype | None = None,
 ) -> WrittenModel:
     """Export the model of ``task`` with the trained ``weights`` to ``folder``.
 
@@ -179,7 +180,12 @@ def _make_reproducible(adapter_config: Path) -> None:
 
 
 def _write_full_model(
-    folder: Path, task: TunedModel, weights: Mapping[str, Tensor], dtype: torch.dtype | None, *, rounded: bool
+    folder: Path,
+    task: TunedModel,
+    weights: Mapping[str, Tensor],
+    dtype: torch.dtype | None,
+    *,
+    rounded: BaseDtype | None,
 ) -> None:
     write_text(folder / CONFIG, without_paths(tuned_config(task, dtype)))
     layout = tuned_layout(task, weights, dtype)

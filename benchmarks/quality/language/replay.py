@@ -34,7 +34,9 @@ from gossamer.training.chat.prompts import ChatFormat
 from gossamer.training.data.loading.location import DataLocation
 from gossamer.training.inner.language_task import LanguageTask
 from gossamer.training.inner.trainer import Trainer
+from gossamer.training.models.formats.table import BaseDtype
 from gossamer.training.models.pretrained import Pretrained
+from gossamer.training.models.streaming.loading import FrozenBase
 from gossamer.training.replay.replay import Replay
 from gossamer.training.spec.run_spec import RunSpec
 
@@ -93,7 +95,7 @@ class Trial:
         self.spec = trio.run(spec_based_on, planned, self._folder)
         self.untrained = self.trainer(self.spec)
 
-    def trainer(self, spec: RunSpec) -> Trainer:
+    def trainer(self, spec: RunSpec, dtype: BaseDtype = "fp32") -> Trainer:
         task = LanguageTask(
             spec,
             Pretrained.read(self._folder).for_run(spec.model),
@@ -102,6 +104,7 @@ class Trial:
             seed=b"%d" % spec.seed,
             device=torch.device("cpu"),
             folder=self._folder,
+            frozen=FrozenBase(dtype),
         )
         return Trainer(spec, task, run=b"%d" % spec.seed, peer="")
 

@@ -37,7 +37,7 @@ from gossamer.training.spec.run_spec import RunSpec
 KEPT = Path("benchmarks/results/language-swarms.jsonl")
 REAL_MODEL = MODELS["Qwen3-8B"]
 REAL_TOKENS_PER_S = 2410
-"""An RTX 4090, by ``python -m benchmarks.throughput.roofline --continued-pretraining``."""
+"""The estimate for an RTX 4090 with the base model in 4 bits, uncompiled and without a replay."""
 ALONE_S = USUAL_TOKENS / REAL_TOKENS_PER_S
 
 STEP_TOKENS = 16

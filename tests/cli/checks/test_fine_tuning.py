@@ -6,7 +6,6 @@ from gossamer.cli.checks import fine_tuning
 from gossamer.common.errors import GossamerError
 from gossamer.node.home.config import NodeConfig
 from gossamer.node.trainer import trial_step
-from gossamer.training.devices.capabilities import DeviceCapabilities
 from gossamer.training.models.formats import four_bit
 from tests.cli.checks.subjects import run_check, subject_of
 
@@ -39,10 +38,9 @@ async def test_the_outcome_is_reported(home, tmp_path, monkeypatch, program, ver
 
 
 def test_broken_4_bit_kernels_are_found_where_the_planner_would_use_them(tmp_path, monkeypatch):
-    machine = DeviceCapabilities("cpu", 1 << 30, fast_bf16=False, fast_4bit=True)
-    monkeypatch.setattr(trial_step, "detect_capabilities", lambda _: machine)
+    monkeypatch.setattr(four_bit.FourBitFormat, "suits", lambda _: True)
     assert trial_step.trial_step(NodeConfig(device="cpu"), tmp_path / "sound")[1:] == ["nf4"]
-    real = four_bit.FourBitFormat.dequantize
-    monkeypatch.setattr(four_bit.FourBitFormat, "dequantize", lambda *arguments: real(*arguments) / 0)
+    real = four_bit._decode
+    monkeypatch.setattr(four_bit, "_decode", lambda *arguments: real(*arguments) / 0)
     with pytest.raises(GossamerError):
         trial_step.trial_step(NodeConfig(device="cpu"), tmp_path / "broken")

@@ -5,7 +5,7 @@ import torch
 import transformers
 
 from gossamer.training.chat.decoding import BatchDecoder, Decoder, with_weights
-from gossamer.training.inner.execution import checkpoint_layers
+from gossamer.training.inner.model_changes import ModelChanges
 from gossamer.training.models.adapters import lora
 from gossamer.training.models.forward.packed_inputs import take_packed_inputs
 from gossamer.training.spec.models import LoraSpec
@@ -88,7 +88,7 @@ def test_copy_keeps_its_weights_while_the_model_trains(kind, adapters):
     if adapters:
         lora.add_adapters(model, LoraSpec(), seed=0)
     take_packed_inputs(model)
-    checkpoint_layers(model)
+    ModelChanges(model, stored_layers=0).apply()
     trained = {name: tensor for name, tensor in model.named_parameters() if tensor.requires_grad}
     weights = {name: torch.randn_like(tensor) / 10 for name, tensor in trained.items()}
     inputs = torch.tensor([TOKENS])

@@ -60,7 +60,8 @@ GEMMA = {"model_type": "gemma3_text", "architectures": ["Gemma3ForCausalLM"], "n
     [
         (MODELS["Qwen3-8B"], gpu(24), None, "bf16", None),
         (MODELS["Qwen3-8B"], gpu(24), "nf4", "nf4", None),
-        (MODELS["Qwen3-8B"], gpu(12), None, "nf4", None),
+        (MODELS["Qwen3-8B"], gpu(12), None, "int8", None),
+        (MODELS["Qwen3-8B"], replace(gpu(12), fast_integers=False), None, "nf4", None),
         (MODELS["Qwen3-8B"], gpu(12), "bf16", "bf16", "ram"),
         (MODELS["Qwen3-8B"], gpu(7), None, "nf4", "ram"),
         (MODELS["Qwen3-8B"], replace(gpu(7), host_memory=1 << 30), None, "bf16", "disk"),
@@ -81,7 +82,9 @@ def test_exported_adapters_answer_the_same_on_a_streamed_base(run, tmp_path, mon
     write_model(tmp_path, trainer.task, trainer.layout.views(trainer.read()), merged=False, card=card)
     answers = []
     for memory in (1 << 30, TIGHT):
-        monkeypatch.setattr(chat_models, "detect_capabilities", lambda _, memory=memory: cpu_with(memory))
+        monkeypatch.setattr(
+            "gossamer.training.chat.memory.detect_capabilities", lambda _, memory=memory: cpu_with(memory)
+        )
         model, parts = chat_models.load_named(str(tmp_path), None, NodeConfig(device="cpu")), []
         model.answer(
             Chat(messages=(Message(role="user", content="file"),), temperature=0, max_tokens=6), parts.append

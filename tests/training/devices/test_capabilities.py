@@ -79,13 +79,6 @@ def test_without_cpuinfo_torch_is_asked(tmp_path: Path, monkeypatch: pytest.Monk
     assert detect_capabilities(torch.device("cpu")).fast_bf16 is fast
 
 
-@pytest.mark.system
-@pytest.mark.usefixtures("preloaded")
-@pytest.mark.parametrize(("device", "works"), [("cpu", True), ("meta", False)])
-def test_4_bits_are_allowed_if_the_kernels_pass_their_check(device: str, works: bool) -> None:
-    assert capabilities.passes_4bit_check(torch.device(device)) == works
-
-
 @pytest.fixture
 def mac(monkeypatch: pytest.MonkeyPatch) -> SimpleNamespace:
     """A Mac with 24 GiB, of which psutil finds 39% available and the system 81%."""

@@ -9,6 +9,7 @@ import pytest
 import torch
 from msgspec.structs import replace
 
+from gossamer.node.base import execution_plan
 from gossamer.node.home.config import NodeConfig
 from gossamer.node.planning import step_time
 from gossamer.node.trainer import compiling
@@ -131,7 +132,7 @@ def test_only_long_runs_are_compiled(tmp_path, monkeypatch):
         return compiling.wants_compilation(NodeConfig(**settings), work, plan, torch.device("cpu"), steps)
 
     assert not compiles(1e9), "the model is tiny"
-    monkeypatch.setattr(compiling, "PARAMETERS_MIN", 0)
+    monkeypatch.setattr(execution_plan, "COMPILED_PARAMETERS_MIN", 0)
     assert compiles(1e9)
     assert not compiles(100)
     assert compiles(1e9, MemoryPlan("nf4", None, rows=1))
@@ -197,9 +198,9 @@ def test_triton_does_not_write_to_the_home_folder(tmp_path):
 def test_a_given_time_is_filled_with_steps_as_they_will_run(tmp_path, monkeypatch, run_s, step_s):
     run = make_run(tmp_path, "")
     cost = mock.Mock(total_s=3.0)
-    monkeypatch.setattr(compiling, "PARAMETERS_MIN", 0)
-    monkeypatch.setattr(compiling, "measure_cost", lambda *_: (cost, None))
-    monkeypatch.setattr(Trainer, "compile", lambda self, **_: self.compilation.switch(True))
+    monkeypatch.setattr(execution_plan, "COMPILED_PARAMETERS_MIN", 0)
+    monkeypatch.setattr(execution_plan, "measure_cost", lambda *_: (cost, None))
+    monkeypatch.setattr(Trainer, "compile", lambda self, **_: setattr(self.compilation, "is_on", True))
     monkeypatch.setattr(Trainer, "run_slice", lambda self, _: 2.0 if self.compilation.is_on else 3.0)
     monkeypatch.setattr(step_time, "median_s", lambda step, _: step())
     model = step_time.LocalModel(Pretrained.read(run.base), None)

@@ -11,8 +11,9 @@ from torch.nn import functional as F
 from benchmarks.throughput.dense_targets import with_dense_targets
 from gossamer.training.data.batches.corpus import Corpus
 from gossamer.training.data.batches.windows import IGNORE_INDEX
-from gossamer.training.inner.execution import checkpoint_layers, micro_batches
+from gossamer.training.inner.execution import micro_batches
 from gossamer.training.inner.memory.memory_plan import MemoryPlan
+from gossamer.training.inner.model_changes import ModelChanges
 from gossamer.training.inner.trainer import Trainer
 from gossamer.training.models.builtin.gpt import GPT
 from gossamer.training.models.forward.packed_inputs import PackedInputs
@@ -109,8 +110,8 @@ def test_dense_targets_have_a_fixed_shape() -> None:
 def test_activation_checkpointing_saves_memory() -> None:
     spec = GptSpec(layers=8, width=32, heads=2, context=64)
     models = [GPT(spec, torch.Generator().manual_seed(0)) for _ in range(3)]
-    checkpoint_layers(models[1])
-    checkpoint_layers(models[2], stored_layers=6)
+    ModelChanges(models[1], stored_layers=0).apply()
+    ModelChanges(models[2], stored_layers=6).apply()
     tokens = torch.randint(256, (4, 64), generator=torch.Generator().manual_seed(1))
     saved, checkpointed, partly = (saved_bytes(model, tokens) for model in models)
     assert checkpointed < saved / 3

@@ -11,6 +11,7 @@ from torch.utils.flop_counter import FlopCounterMode
 from benchmarks.memory import cards
 from benchmarks.memory.fake_trace import traced_peak
 from benchmarks.memory.models import MODELS, continued_pretraining_spec, spec_of, workload_for
+from gossamer.training.devices.speed import Rates
 from gossamer.training.inner import muon
 from gossamer.training.inner.memory.memory_estimate import memory_needed
 from gossamer.training.inner.memory.memory_plan import MemoryPlan
@@ -96,7 +97,7 @@ def test_muon_needs_less_memory_and_more_time_than_adamw():
     )
     saved = memory_needed(cards.card(24), with_adamw, plan) - memory_needed(cards.card(24), with_muon, plan)
     assert saved == 4 * sum(layer.quantizable for layer in with_muon.layers)
-    assert step_cost(with_muon, plan, 1, 1).total_s > step_cost(with_adamw, plan, 1, 1).total_s
+    assert step_cost(with_muon, plan, Rates(1)).total_s > step_cost(with_adamw, plan, Rates(1)).total_s
 
 
 def test_the_operations_of_muon_are_counted_exactly():

@@ -7,7 +7,7 @@ import msgspec
 import pytest
 import transformers
 
-from benchmarks.memory.models import FOUR_BIT, MODELS, spec_of, workload_for
+from benchmarks.memory.models import FOUR_BIT, MODELS, continued_pretraining_spec, spec_of, workload_for
 from gossamer.training.devices.capabilities import DeviceCapabilities
 from gossamer.training.inner.memory.memory_estimate import host_memory_needed, memory_needed, streamed_bytes
 from gossamer.training.inner.memory.memory_plan import FitError, MemoryPlan, out_of_memory_remedy
@@ -156,7 +156,7 @@ def test_low_memory_uses_micro_batches_then_checkpointing() -> None:
 
 @pytest.mark.parametrize("memory_gib", [19, 20, 21])
 def test_only_as_many_layers_are_checkpointed_as_memory_requires(memory_gib: int) -> None:
-    machine, work = card(memory_gib), replace(adapted("8B"), context=1024)
+    machine, work = card(memory_gib), replace(adapted("8B"), context=1024, movable_state=0)
     fit = plan(machine, work)
     one_more = replace(fit, stored_layers=fit.stored_layers + 1)
     budget = MEMORY_SHARE * machine.memory
@@ -267,7 +267,7 @@ def test_skipped_layers_may_have_their_older_names(prefix: str) -> None:
     ],
 )
 def test_oversized_model_is_rejected_with_a_remedy(machine, work, name: str, fix: str) -> None:
-    assert fix in refusal(machine, work(name)).fix
+    assert fix in refusal(machine, replace(work(name), movable_state=0)).fix
 
 
 def test_a_recommended_context_fits() -> None:
@@ -317,3 +317,60 @@ def test_qwen3_5_gets_4_bits_only_if_16_would_be_streamed_from_disk():
     assert (plan(small, work).base_dtype, plan(small, work).stream_from) == ("bf16", "ram")
     assert plan(replace(small, host_memory=2 * GIB), work).base_dtype == "nf4"
     assert plan(small, work, earlier_dtype="nf4").base_dtype == "nf4"
+
+
+@pytest.fixture(scope="module")
+def teaching():
+    return workload_for(MODELS["Qwen3-8B"], continued_pretraining_spec(MODELS["Qwen3-8B"]))
+
+
+def modern(gib, ram_gib=28, **rates):
+    machine = card(gib, ram_gib, fast_4bit=True, fast_8bit=True)
+    return replace(machine, rates=replace(machine.rates, **rates))
+
+
+@pytest.mark.parametrize(
+    ("machine", "dtype", "source"),
+    [
+        (modern(80), "int8", None),
+        (modern(80, formats={"int8": 1.12}), "bf16", None),
+        (modern(23), "int8", None),
+        (modern(15), "int8", None),
+        (modern(15, formats={"int8": 1.12}), "int8", None),
+        (modern(15, formats={"int8": 0.9}), "nf4", None),
+        (modern(15, formats={"int8": 0.0}), "nf4", None),
+        (card(15, fast_4bit=True), "nf4", None),
+        (modern(12), "int8", "ram"),
+        (modern(12, upload_bytes_per_s=1e9), "nf4", None),
+    ],
+)
+def test_8_bits_are_chosen_where_they_are_faster_and_replace_4_where_they_fit(
+    teaching, machine, dtype, source
+):
+    fit = plan(machine, teaching, compiles=True)
+    assert (fit.base_dtype, fit.stream_from) == (dtype, source)
+
+
+@pytest.mark.parametrize("earlier", ["bf16", "int8", "nf4"])
+def test_a_resumed_run_keeps_its_format(teaching, earlier):
+    for speed in (0.9, 2.5):
+        assert (
+            plan(modern(80, formats={"int8": speed}), teaching, earlier_dtype=earlier).base_dtype == earlier
+        )
+
+
+def test_the_optimizer_state_moves_to_the_host_only_if_that_pays_and_fits(teaching):
+    assert not plan(modern(80), teaching).state_on_host
+    fit = plan(modern(15), teaching)
+    assert fit.state_on_host
+    assert "the optimizer's state in RAM" in fit.summary
+    assert (
+        memory_needed(GPU, teaching, replace(fit, state_on_host=False)) - memory_needed(GPU, teaching, fit)
+        > 2 * GIB
+    )
+    assert not plan(modern(15, ram_gib=9), teaching).state_on_host
+
+
+def test_steps_without_gradients_get_no_format_that_rounds_its_inputs():
+    assert plan(modern(12), adapted("8B")).base_dtype == "int8"
+    assert plan(modern(12), adapted("8B"), forward_only=True).base_dtype == "nf4"

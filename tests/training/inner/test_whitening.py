@@ -75,7 +75,7 @@ def test_a_gradient_that_overflows_counts_as_zero(value):
 
 
 def test_matrices_share_eigendecompositions_without_affecting_each_other(monkeypatch):
-    monkeypatch.setattr(whitening, "ELEMENTS_AT_ONCE", 2 * 8 * 16)
+    monkeypatch.setattr(whitening, "VISITING_VALUES", 2 * 8 * 16)
     matrices = [AdapterMatrix("A", (8, 16)), AdapterMatrix("B", (16, 8))] * 3
     gradients = [torch.randn(17, *matrix.shape) for matrix in matrices]
     whitener = Whitener(matrices, CPU)

@@ -1,7 +1,6 @@
 """4-bit layers and checkpoints, compared with transformers and bitsandbytes."""
 
 import json
-import math
 import random
 import sys
 
@@ -13,10 +12,10 @@ from safetensors.torch import load_file, save_file
 from gossamer.training.models.definition.pretrained_config import (
     PretrainedError,
     canonical_config,
-    is_four_bit,
 )
 from gossamer.training.models.formats.checkpoint import Checkpoint
-from gossamer.training.models.formats.four_bit import Linear4bit
+from gossamer.training.models.formats.frozen_linear import FrozenLinear
+from gossamer.training.models.formats.table import stored_format
 from gossamer.training.models.huggingface import inspect_config
 from gossamer.training.models.pretrained import Pretrained
 from gossamer.training.models.streaming.loading import FrozenBase, load_frozen
@@ -68,9 +67,13 @@ def logits_and_gradient(model):
 def test_a_quantized_checkpoint_computes_what_bitsandbytes_does(base, tmp_path, options):
     theirs = quantize(base, tmp_path, bnb_4bit_compute_dtype=torch.bfloat16, **options)
     ours = load(tmp_path)
-    assert is_four_bit(Pretrained.read(tmp_path).config)
+    assert stored_format(Pretrained.read(tmp_path).config).dtype == "nf4"
     names = [
-        {name for name, layer in model.named_modules() if type(layer).__name__ == "Linear4bit"}
+        {
+            name
+            for name, layer in model.named_modules()
+            if type(layer).__name__ in ("FrozenLinear", "Linear4bit")
+        }
         for model in (ours, theirs)
     ]
     assert names[0] == names[1] != set()
@@ -86,32 +89,9 @@ def test_quantizing_while_loading_gives_the_same_model(base, quantized):
 def test_the_fused_product_equals_that_of_training(base, tmp_path, options):
     quantize(base, tmp_path, **options)
     layer = load(tmp_path).get_submodule(KEY.removesuffix(".weight"))
-    inputs = torch.randn(2, 3, layer.in_features, generator=torch.Generator().manual_seed(0))
-    fused = layer.format.multiply_fused(inputs, dict(layer.named_parameters()))
+    inputs = torch.randn(6, layer.in_features, generator=torch.Generator().manual_seed(0))
+    fused = layer.format.multiply_fused(inputs, layer.parts)
     assert relative_error(fused, layer(inputs)) < 1e-5
-
-
-@pytest.mark.parametrize("has_autocast", [False, True])
-def test_a_compiled_block_is_one_graph_and_saves_no_dequantized_matrix(base, has_autocast):
-    block = load(base).model.layers[0].mlp
-    own, shape = {each.data_ptr() for each in block.parameters()}, block.up_proj.format.shape
-
-    def run(call):
-        inputs = torch.randn(5, shape[1], generator=torch.Generator().manual_seed(0), requires_grad=True)
-        saved = []
-        with (
-            torch.autocast("cpu", torch.bfloat16, enabled=has_autocast),
-            torch.autograd.graph.saved_tensors_hooks(
-                lambda each: saved.append(each) or each, lambda each: each
-            ),
-        ):
-            outputs = call(inputs)
-        assert all(each.numel() < math.prod(shape) for each in saved if each.data_ptr() not in own)
-        return outputs, torch.autograd.grad(outputs.square().sum(), inputs)[0]
-
-    torch.compiler.reset()
-    compiled = torch.compile(block, backend="aot_eager_decomp_partition", fullgraph=True)
-    torch.testing.assert_close(run(compiled), run(block))
 
 
 def test_the_first_rows_can_be_read_alone(quantized):
@@ -123,11 +103,11 @@ def test_the_first_rows_can_be_read_alone(quantized):
 def test_conv1d_layers_are_quantized_while_loading_but_refused_in_a_checkpoint(tmp_path):
     save_model(tmp_path / "base")
     theirs, ours = quantize(tmp_path / "base", tmp_path / "quantized", **QLORA), load(tmp_path / "base")
-    assert isinstance(ours.transformer.h[0].mlp.c_fc, Linear4bit)
+    assert isinstance(ours.transformer.h[0].mlp.c_fc, FrozenLinear)
     assert torch.equal(
         ours.transformer.h[0].mlp.c_fc.weight, theirs.transformer.h[0].mlp.c_fc.weight.flatten()
     )
-    with pytest.raises(PretrainedError, match="4-bit checkpoints of GPT2LMHeadModel"):
+    with pytest.raises(PretrainedError, match="checkpoints of GPT2LMHeadModel in 4 bits"):
         inspect_config((tmp_path / "quantized" / "config.json").read_text(), 16)
 
 
@@ -152,17 +132,6 @@ def test_a_quantized_checkpoint_is_streamed_and_merged(quantized, tmp_path):
     logits = merged(TOKENS).logits.float()
     assert relative_error(logits, trainer.task.model(TOKENS).float()) < 0.05
     assert relative_error(logits, load(quantized)(TOKENS).logits.float()) > 0.2
-
-
-@pytest.mark.parametrize("options", [{}, {"stream_from": "disk", "fast_paths": True}])
-def test_adapters_are_compared_on_the_rounded_and_the_original_weights(base, options):
-    run = run_on(base)
-    trainer = run.trainer("cpu", rows=1, base_dtype="nf4", autocast="bf16", **options)
-    weights = trainer.layout.views(0.1 * torch.randn_like(trainer.read()))
-    losses = trainer.scorer.compare_bases(weights)
-    original = run.trainer("cpu", base_dtype="bf16", autocast="bf16").scorer.losses(weights).mean
-    assert losses.rounded == pytest.approx(trainer.scorer.losses(weights).mean, abs=1e-6)
-    assert 5 * abs(losses.original - original) < abs(losses.rounded - original)
 
 
 def with_state(tensors, **changes):

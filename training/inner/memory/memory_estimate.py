@@ -10,17 +10,19 @@ from gossamer.training.devices.capabilities import DeviceCapabilities
 from gossamer.training.inner import muon
 from gossamer.training.inner.loss import chunk_tokens
 from gossamer.training.inner.memory.memory_plan import MemoryPlan
+from gossamer.training.inner.memory.state_place import VISITING_VALUES
 from gossamer.training.inner.workload import ParameterCount, Workload
+from gossamer.training.models.formats.table import FORMATS, plain_dtype
 
-FOUR_BIT_BYTES = 0.5 + 1 / 64 + 4 / (64 * 256)
-"""Each block of 64 values has an 8-bit scale, and every 256 of those have an fp32 scale."""
-FOUR_BIT_BYTES_WITH_FP32_SCALES = 0.5 + 4 / 64
 MXFP4_BYTES = 0.5 + 1 / 32
 
 TRAINED_BYTES = 16
 """Bytes per trainable parameter: fp32 weight, gradient and two optimizer states."""
 STATE_BYTES = 8
 """The part of that for the two states."""
+
+VISITING_BYTES = 24
+"""Bytes per value of the weights that are updated at once, if their state visits the device for that."""
 
 FORWARD_ONLY_BYTES = 8
 """The same without gradients: the adapters, and the subspace that they are computed from."""
@@ -68,8 +70,12 @@ def memory_needed(machine: DeviceCapabilities, workload: Workload, plan: MemoryP
     )
     if not plan.forward_only:
         weights -= round(STATE_BYTES * workload.trained * (1 - workload.state_share))
+    if plan.state_on_host:
+        weights -= 4 * workload.movable_state
     step = _weight_copies(workload, plan) + _activation_bytes(machine, workload, plan)
     step = max(step, muon.temporary_bytes(workload.orthogonalized))
+    if plan.state_on_host:
+        step = max(step, VISITING_BYTES * VISITING_VALUES)
     if machine.device != "cpu":
         step = max(step, _evaluation_bytes(machine, workload, plan))
     if not machine.shares_system_memory:
@@ -80,11 +86,12 @@ def memory_needed(machine: DeviceCapabilities, workload: Workload, plan: MemoryP
 
 
 def host_memory_needed(workload: Workload, plan: MemoryPlan) -> int:
-    """Return the system memory for the swarm's state, frozen lookup tables, and layers streamed from there."""
+    """Return the system memory for the swarm's state, frozen lookup tables, and what the plan keeps off the device."""
     swarm = PROBING_BYTES * workload.trained if plan.forward_only else swarm_bytes(workload.trained)
     return (
         swarm
         + _table_bytes(workload, plan)
+        + (4 * workload.movable_state if plan.state_on_host else 0)
         + (streamed_bytes(workload, plan) if plan.stream_from == "ram" else 0)
     )
 
@@ -109,8 +116,8 @@ def streamed_bytes(workload: Workload, plan: MemoryPlan) -> int:
 
 
 def _packed_bytes(count: ParameterCount, workload: Workload, plan: MemoryPlan) -> int:
-    """Return the size of a streamed layer before it is dequantized. Linear layers in NF4 are no longer in FP8."""
-    in_fp8 = max(0, count.in_fp8 - count.quantizable) if plan.base_dtype == "nf4" else count.in_fp8
+    """Return the size of a streamed layer before it is dequantized. Quantized linear layers are no longer in FP8."""
+    in_fp8 = max(0, count.in_fp8 - count.quantizable) if plan.is_quantized else count.in_fp8
     rest = ParameterCount(count.total - count.in_mxfp4 - in_fp8, count.quantizable)
     return _frozen_bytes(rest, workload, plan) + int(count.in_mxfp4 * MXFP4_BYTES) + in_fp8
 
@@ -126,15 +133,18 @@ def _layer_sizes(workload: Workload, plan: MemoryPlan) -> list[int]:
 
 
 def _frozen_bytes(count: ParameterCount, workload: Workload, plan: MemoryPlan) -> int:
-    if plan.base_dtype != "nf4":
+    if not plan.is_quantized:
         return count.total * _stored_bytes(plan)
-    quantized = FOUR_BIT_BYTES_WITH_FP32_SCALES if workload.has_fp32_scales else FOUR_BIT_BYTES
+    stored = workload.stored
+    quantized = (
+        stored if stored and stored.dtype == plan.base_dtype else FORMATS[plan.base_dtype]
+    ).bytes_per_value
     return int(count.quantizable * quantized) + (count.total - count.quantizable) * _stored_bytes(plan)
 
 
 def _stored_bytes(plan: MemoryPlan) -> int:
     """Return the size of an unquantized weight, which is also that of a value passed between layers."""
-    return 4 if plan.base_dtype == "fp32" else 2
+    return plain_dtype(plan.base_dtype, plan.device).itemsize
 
 
 def _resident_bytes(machine: DeviceCapabilities, workload: Workload, plan: MemoryPlan) -> int:
@@ -148,7 +158,7 @@ def _resident_bytes(machine: DeviceCapabilities, workload: Workload, plan: Memor
 
 
 def _weight_copies(workload: Workload, plan: MemoryPlan) -> int:
-    """Return the size of the weights that a step converts: under autocast, or from 4 bits."""
+    """Return the size of the weights that a step converts: under autocast, or from a quantized format."""
     copies = 2 * workload.trained if plan.autocast else 0
     if plan.stream_from:
         copies //= len(workload.layers)  # Each layer has its own autocast region.
@@ -156,8 +166,9 @@ def _weight_copies(workload: Workload, plan: MemoryPlan) -> int:
             workload.has_experts and workload.layers[-1].in_fp8
         ):  # They are dequantized and stacked on the device.
             copies += int(FUSING_EXPERTS_LAYERS * _layer_sizes(workload, plan)[0])
-    if plan.base_dtype == "nf4":
-        return copies + workload.largest_matrix * (2 if plan.autocast else 4)
+    if kind := FORMATS.get(plan.base_dtype):
+        compute_bytes = 2 if plan.autocast and plan.device != "cpu" else 4
+        return copies + workload.largest_matrix * kind.temporary_bytes(compute_bytes)
     if plan.autocast and plan.base_dtype == "fp32" and workload.frozen:
         one_layer = max((layer.total for layer in workload.layers), default=0)
         at_once = workload.other.total + one_layer * (1 + plan.stored_layers)
@@ -196,7 +207,7 @@ def _layer_bytes_per_token(
     machine: DeviceCapabilities, workload: Workload, plan: MemoryPlan
 ) -> tuple[int, int]:
     """Return the bytes that a layer saves for its backward pass, and those that it needs only temporarily."""
-    casts_inputs = (plan.base_dtype == "fp32") == bool(plan.autocast)
+    casts_inputs = (_stored_bytes(plan) == 4) == bool(plan.autocast)
     is_fused = has_bf16_stream(workload, plan) or (plan.fast_paths and workload.frozen and not casts_inputs)
     values = (is_fused and workload.fused_activations) or workload.activations
     input_bytes = 2 if plan.autocast else 4  # Adapters are fp32 even if the base model is not.

@@ -1,7 +1,7 @@
 """How a model is held and run on one device. ``training.inner.planner`` makes the plan.
 
 A plan sets the dtype of a frozen base model, which of its layers are streamed, autocast, activation checkpointing and
-the micro-batch size. None of these changes the result, apart from rounding and 4-bit quantization.
+the micro-batch size. None of these changes the result, apart from rounding and quantization.
 """
 
 from dataclasses import dataclass
@@ -9,12 +9,9 @@ from typing import Literal
 
 from gossamer.common.errors import GossamerError
 from gossamer.training.inner.precision import HalfDtype
-from gossamer.training.models.tuning.tuned_model import BaseDtype
+from gossamer.training.models.formats.table import FORMATS, SMALLEST, BaseDtype, setting_of
 
 type StreamSource = Literal["ram", "disk"]
-
-FOUR_BIT_REMEDY = "set base_precision = 4bit in config.toml"
-BF16_REMEDY = "set base_precision = bf16 in config.toml"
 
 
 class FitError(GossamerError):
@@ -44,10 +41,22 @@ class MemoryPlan:
     """With activation checkpointing, the number of last layers that are exempt from it, because memory allows that."""
     fast_paths: bool = True
     """Whether to use ``training.inner.fast_paths``."""
+    state_on_host: bool = False
+    """True if the optimizer's state waits in host memory between updates."""
+    device: str = "cuda"
+    """The type of the device."""
+
+    @property
+    def is_quantized(self) -> bool:
+        return self.base_dtype in FORMATS
 
     def checkpointed_layers(self, layers: int) -> int:
         """Return how many of the model's ``layers`` recompute their activations."""
         return layers - self.stored_layers if self.checkpoint_activations else 0
+
+
+def precision_remedy(dtype: BaseDtype) -> str:
+    return f"set base_precision = {setting_of(dtype)} in config.toml"
 
 
 def out_of_memory_remedy(device: str, plan: MemoryPlan | None) -> str:
@@ -62,7 +71,7 @@ def smaller_weights_remedy(device: str, plan: MemoryPlan | None) -> str:
     """Return how to make the model's weights take less memory than they do under ``plan``."""
     if plan is not None and plan.has_frozen_base:
         if plan.base_dtype == "fp32" and device != "cpu":
-            return BF16_REMEDY
-        if plan.base_dtype != "nf4" and device == "cuda":
-            return FOUR_BIT_REMEDY
+            return precision_remedy("bf16")
+        if plan.base_dtype != SMALLEST and device == "cuda":
+            return precision_remedy(SMALLEST)
     return "use a machine with more memory"

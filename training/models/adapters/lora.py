@@ -212,7 +212,7 @@ def _not_adaptable(reason: str) -> PretrainedError:
 
 
 def _is_transposed(module: nn.Module) -> bool:
-    """Return whether ``module`` is, or replaces in 4 bits, a Conv1D, whose weight is (inputs, outputs)."""
+    """Return whether ``module`` is, or replaces in a quantized format, a Conv1D, whose weight is (inputs, outputs)."""
     return getattr(module, "source_cls", type(module)).__name__ == "Conv1D"
 
 

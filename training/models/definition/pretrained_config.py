@@ -105,9 +105,10 @@ def model_fields(config: str) -> dict[str, Any]:
     return without_quantization(json.loads(config, object_hook=_decoded_float))
 
 
-def is_four_bit(config: str) -> bool:
-    """Return whether a config belongs to a checkpoint that bitsandbytes has quantized to 4 bits."""
-    return _is_four_bit(json.loads(config).get(_QUANTIZATION))
+def bitsandbytes_fields(config: str) -> dict[str, Any]:
+    """Return the ``quantization_config`` of a checkpoint that bitsandbytes wrote, and otherwise nothing."""
+    quantization = json.loads(config).get(_QUANTIZATION)
+    return quantization if _is_readable_bitsandbytes(quantization) else {}
 
 
 def without_quantization(fields: dict[str, Any]) -> dict[str, Any]:
@@ -178,10 +179,10 @@ def _can_dequantize(quantization: Any) -> bool:
         return False
     method, block = quantization.get("quant_method"), quantization.get("weight_block_size")
     is_fp8 = method == "fp8" and block in (None, [FP8_BLOCK, FP8_BLOCK])
-    return method == "mxfp4" or is_fp8 or _is_four_bit(quantization)
+    return method == "mxfp4" or is_fp8 or _is_readable_bitsandbytes(quantization)
 
 
-def _is_four_bit(quantization: Any) -> bool:
+def _is_readable_bitsandbytes(quantization: Any) -> bool:
     is_bitsandbytes = isinstance(quantization, dict) and quantization.get("quant_method") == "bitsandbytes"
     return is_bitsandbytes and quantization.get("load_in_4bit") is True
 

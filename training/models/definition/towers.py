@@ -48,3 +48,20 @@ def freeze_untrained(model: Any, *, freeze_towers: bool) -> None:
         if module not in trainable:
             for parameter in module.parameters(recurse=False):
                 parameter.requires_grad_(False)
+
+
+def decoder_layers_path(model: Any) -> str | None:
+    """Return the path of the text decoder's largest list of modules. The model may be a built-in one."""
+    has_towers = hasattr(model, "get_decoder") and is_multimodal(model)
+    decoder = set((model.get_decoder() if has_towers else model).modules())
+    sizes = {
+        path: sum(parameter.numel() for parameter in module.parameters())
+        for path, module in model.named_modules()
+        if isinstance(module, nn.ModuleList) and module in decoder
+    }
+    return max(sizes, key=lambda path: sizes[path], default=None)
+
+
+def decoder_layers(model: nn.Module) -> list[nn.Module]:
+    path = decoder_layers_path(model)
+    return [] if path is None else list(model.get_submodule(path).children())

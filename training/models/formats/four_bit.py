@@ -1,26 +1,33 @@
-"""Frozen linear layers in the 4-bit formats of bitsandbytes (Dettmers et al., arXiv 2305.14314).
+"""Frozen matrices in the 4-bit formats of bitsandbytes (Dettmers et al., arXiv 2305.14314).
 
 bitsandbytes provides the kernels, but its own layer cannot be streamed: it keeps the scales outside its parameters,
 and holds on to its weight until the backward pass without telling autograd. On some CPUs it also rewrites the weight
 into a layout that has no backward pass.
 """
 
-import functools
+import importlib.util
 import json
 import math
-from collections.abc import Mapping
-from dataclasses import dataclass
+from collections.abc import Collection, Mapping, Sequence
+from dataclasses import dataclass, replace
 from typing import Any, Literal
 
 import msgspec
 import torch
-from torch import Tensor, nn
-from torch.nn import functional as F
+from torch import Tensor
 
+from gossamer.training.devices.capabilities import DeviceCapabilities
 from gossamer.training.models.definition.extras import INSTALL_BITSANDBYTES
 from gossamer.training.models.definition.hub_kernels import disable_hub_kernels
 from gossamer.training.models.definition.pretrained_config import COPY_AGAIN, PretrainedError, unusable
 from gossamer.training.models.formats.weight_files import StoredTensor
+from gossamer.training.models.formats.weight_format import (
+    Parts,
+    StoredMatrix,
+    Update,
+    WeightFormat,
+    with_update,
+)
 
 NESTED_BLOCK = 256
 """With double quantization, this many 8-bit scales share one fp32 scale."""
@@ -30,24 +37,29 @@ STATE_SUFFIXES = (".quant_state.bitsandbytes__nf4", ".quant_state.bitsandbytes__
 STATE_BYTES_MAX = 4096
 
 _DTYPE_NAMES = {"float32": "F32", "bfloat16": "BF16", "float16": "F16"}
+_PART_NAMES = ("weight", "absmax", "nested_absmax", "nested_quant_map", "nested_offset")
 
 
-class FourBitFormat(msgspec.Struct, frozen=True, kw_only=True):
-    """How one matrix is quantized. The defaults are those of QLoRA."""
+@dataclass(frozen=True)
+class FourBitFormat(WeightFormat):
+    """The defaults are those of QLoRA. A quantized checkpoint may have others."""
 
-    shape: tuple[int, int]
-    quant_type: Literal["nf4", "fp4"] = "nf4"
-    blocksize: Literal[32, 64, 128, 256, 512, 1024, 2048, 4096] = 64
-    dtype: Literal["float32", "bfloat16", "float16"] = "bfloat16"
-    nested_blocksize: Literal[256] | None = None
-    nested_offset: float = 0.0
+    name, setting, label = "nf4", "4bit", "4 bits"
+    bytes_per_value = 0.5 + 1 / 64 + 4 / (64 * NESTED_BLOCK)
+    typical_speed = 0.9
+    rounding_error = 0.12
+    rounds_inputs = False
 
-    def parts(self) -> dict[str, Tensor]:
-        """Return the tensors that hold the matrix, on the ``meta`` device."""
+    quant_type: str = "nf4"
+    blocksize: int = 64
+    is_nested: bool = True
+    """Whether the scales are quantized too."""
+
+    def parts(self) -> Parts:
         values = math.prod(self.shape)
         blocks = -(-values // self.blocksize)
         parts = {"weight": (-(-values // 2), torch.uint8), "absmax": (blocks, torch.float32)}
-        if self.nested_blocksize:
+        if self.is_nested:
             parts |= {
                 "absmax": (blocks, torch.uint8),
                 "nested_absmax": (-(-blocks // NESTED_BLOCK), torch.float32),
@@ -56,64 +68,12 @@ class FourBitFormat(msgspec.Struct, frozen=True, kw_only=True):
             }
         return {name: torch.empty(size, dtype=dtype, device="meta") for name, (size, dtype) in parts.items()}
 
-    def dequantize(self, parts: Mapping[str, Tensor], dtype: torch.dtype) -> Tensor:
-        kernels, absmax = library(), parts["absmax"]
-        if self.nested_blocksize:
-            scales, code = parts["nested_absmax"], parts["nested_quant_map"]
-            absmax = kernels.dequantize_blockwise(absmax, absmax=scales, code=code, blocksize=NESTED_BLOCK)
-            absmax += parts["nested_offset"]
-        state = kernels.QuantState(
-            absmax, torch.Size(self.shape), blocksize=self.blocksize, quant_type=self.quant_type, dtype=dtype
-        )
-        weight: Tensor = kernels.dequantize_4bit(parts["weight"].view(-1, 1), state)
-        return weight
-
-    def multiply_fused(self, inputs: Tensor, parts: Mapping[str, Tensor]) -> Tensor:
-        """Multiply without gradients. For a few tokens, as in a chat, a GPU then never dequantizes the whole matrix."""
-        scales, nested = parts["absmax"], {}
-        if self.nested_blocksize:
-            nested = {
-                "absmax_8bit": scales,
-                "absmax_code": parts["nested_quant_map"],
-                "absmax_offset": parts["nested_offset"].view(()),
-            }
-            scales = parts["nested_absmax"]
-        output: Tensor = torch.ops.bitsandbytes.gemm_4bit(
-            inputs, parts["weight"].view(-1, 1), self.shape, scales, self.blocksize, self.quant_type, **nested
-        )
-        return output
-
-
-class Linear4bit(nn.Linear):
-    """Replaces a Linear or a Conv1D. The caller fills its quantized parameters, which are created on ``meta``."""
-
-    def __init__(self, layer: Any, stored: FourBitFormat | None) -> None:
-        """Use the ``stored`` format of a quantized checkpoint, or else NF4 with double quantization."""
-        self._is_transposed = not isinstance(layer, nn.Linear)
-        outputs, inputs = (layer.weight.T if self._is_transposed else layer.weight).shape
-        super().__init__(inputs, outputs, bias=False, device="meta")
-        self.format = stored or FourBitFormat(shape=(outputs, inputs), nested_blocksize=256)
-        # The offset is one of the parts. Without it, equal layers share their compiled code.
-        self._format_json = msgspec.json.encode(
-            msgspec.structs.replace(self.format, nested_offset=0.0)
-        ).decode()
-        self.source_cls = type(layer)
-        self.compute_dtype: torch.dtype | None = None
-        """The dtype of the multiplication. None means that of the input."""
-        self.bias = layer.bias
-        parts = self.format.parts()
-        self.part_names = list(parts)
-        for name, part in parts.items():
-            setattr(self, name, nn.Parameter(part, requires_grad=False))
-
-    def quantize(self, weight: Tensor) -> dict[str, Tensor]:
-        """Return the values of the quantized parameters for the original layer's ``weight``."""
-        matrix = (weight.T if self._is_transposed else weight).to(torch.bfloat16).contiguous()
+    def encode(self, weight_OI: Tensor) -> Parts:
         packed, state = library().quantize_4bit(
-            matrix,
-            blocksize=self.format.blocksize,
+            weight_OI.to(torch.bfloat16).contiguous(),
+            blocksize=self.blocksize,
             compress_statistics=True,
-            quant_type=self.format.quant_type,
+            quant_type=self.quant_type,
         )
         return {
             "weight": packed.view(-1),
@@ -123,82 +83,127 @@ class Linear4bit(nn.Linear):
             "nested_offset": state.offset.view(1),
         }
 
-    def rounded(self, weight: Tensor) -> Tensor:
-        """Return the fp32 values that this layer has instead of the original layer's ``weight``."""
-        matrix = self.format.dequantize(self.quantize(weight), torch.float32)
-        return matrix.T if self._is_transposed else matrix
+    def decode(self, parts: Parts, dtype: torch.dtype) -> Tensor:
+        library()
+        return _decode(self._listed(parts), self.shape, self.blocksize, self.quant_type, dtype)
 
-    def forward_with(self, weight: Tensor, input: Tensor) -> Tensor:
-        """Compute what the original layer does with ``weight``."""
-        matrix = (weight.T if self._is_transposed else weight).to(
-            input.device, self.compute_dtype or input.dtype
+    def multiply(self, inputs: Tensor, parts: Parts, update: Update | None, *, transposed: bool) -> Tensor:
+        product = torch.ops.gossamer.four_bit_product if torch.compiler.is_compiling() else _product
+        arguments = self.shape, self.blocksize, self.quant_type, transposed
+        outputs: Tensor = product(inputs, self._listed(parts), list(update or ()), *arguments)
+        return outputs
+
+    def infer(self, inputs_NI: Tensor, parts: Parts) -> Tensor:
+        """For a few tokens, as in a chat, a GPU never decodes the whole matrix."""
+        return self.multiply_fused(inputs_NI, parts) if inputs_NI.is_cuda else super().infer(inputs_NI, parts)
+
+    def multiply_fused(self, inputs_NI: Tensor, parts: Parts) -> Tensor:
+        scales, nested = parts["absmax"], {}
+        if self.is_nested:
+            nested = {
+                "absmax_8bit": scales,
+                "absmax_code": parts["nested_quant_map"],
+                "absmax_offset": parts["nested_offset"].view(()),
+            }
+            scales = parts["nested_absmax"]
+        output: Tensor = torch.ops.bitsandbytes.gemm_4bit(
+            inputs_NI,
+            parts["weight"].view(-1, 1),
+            self.shape,
+            scales,
+            self.blocksize,
+            self.quant_type,
+            **nested,
         )
-        output = F.linear(input.to(matrix.dtype), matrix)
-        return (output if self.bias is None else output + self.bias).to(input.dtype)
-
-    def forward(self, input: Tensor) -> Tensor:
-        parts, device = [getattr(self, name) for name in self.part_names], input.device.type
-        is_autocast = torch.amp.is_autocast_available(device) and torch.is_autocast_enabled(device)
-        inputs = input.to(
-            torch.get_autocast_dtype(device) if is_autocast else self.compute_dtype or input.dtype
-        )
-        if input.is_cuda and not torch.is_grad_enabled():
-            output = self.format.multiply_fused(inputs, dict(zip(self.part_names, parts, strict=True)))
-        else:
-            output = _Multiply.apply(inputs, self._format_json, *parts)
-        return (output if self.bias is None else output + self.bias).to(input.dtype)
-
-
-class _Multiply(torch.autograd.Function):
-    """Dequantizes the weight again for the backward pass, instead of storing it."""
+        return output
 
     @staticmethod
-    def forward(ctx: Any, inputs: Tensor, format_json: str, *parts: Tensor) -> Tensor:
-        ctx.format_json = format_json
-        ctx.save_for_backward(*parts)
-        return _multiply(inputs, list(parts), format_json, is_backward=False)
+    def stored_bytes_per_value(quantization: Mapping[str, Any]) -> float:
+        """Return the size of a weight in a checkpoint with this ``quantization_config``."""
+        is_nested = quantization.get("bnb_4bit_use_double_quant")
+        return FourBitFormat.bytes_per_value if is_nested else 0.5 + 4 / 64
 
     @staticmethod
-    def backward(ctx: Any, gradient: Tensor) -> tuple[Tensor | None, ...]:
-        parts = list(ctx.saved_tensors)
-        return _multiply(gradient, parts, ctx.format_json, is_backward=True), None, *(None for _ in parts)
+    def require() -> None:
+        library()
+
+    @staticmethod
+    def suits(machine: DeviceCapabilities) -> bool:
+        """The kernels for other devices are slow or experimental."""
+        return machine.device == "cuda" and importlib.util.find_spec("bitsandbytes") is not None
+
+    @staticmethod
+    def temporary_bytes(compute_bytes: int) -> int:
+        return compute_bytes
+
+    @staticmethod
+    def plain_dtype(device_type: str) -> torch.dtype:
+        return torch.bfloat16
+
+    def _listed(self, parts: Parts) -> list[Tensor]:
+        return [parts[name] for name in _PART_NAMES[: None if self.is_nested else 2]]
 
 
-def _multiply(inputs: Tensor, parts: list[Tensor], format_json: str, *, is_backward: bool) -> Tensor:
-    """The compiler must not see the dequantized weight, because it would keep it for the backward pass."""
-    product = _opaque_product if torch.compiler.is_compiling() else _product
-    return product(inputs, parts, format_json, is_backward)
+def _decode(
+    parts: Sequence[Tensor], shape: Sequence[int], blocksize: int, quant_type: str, dtype: torch.dtype
+) -> Tensor:
+    """Call the library's operators directly, because its functions would take the host twice as long."""
+    kernels, (packed, absmax, *nested) = torch.ops.bitsandbytes, parts
+    if nested:
+        scales, code, offset = nested
+        absmax = kernels.dequantize_blockwise.default(absmax, scales, code, NESTED_BLOCK, torch.float32).add_(
+            offset
+        )
+    weight: Tensor = kernels.dequantize_4bit.default(
+        packed.view(-1, 1), absmax, blocksize, quant_type, shape, dtype
+    )
+    return weight
 
 
-def _product(inputs: Tensor, parts: list[Tensor], format_json: str, is_backward: bool) -> Tensor:
-    stored, names = _parse_format(format_json)
-    weight = stored.dequantize(dict(zip(names, parts, strict=True)), inputs.dtype)
-    return inputs @ weight if is_backward else F.linear(inputs, weight)
+def _product(
+    inputs: Tensor,
+    parts: Sequence[Tensor],
+    update: Sequence[Tensor],
+    shape: Sequence[int],
+    blocksize: int,
+    quant_type: str,
+    transposed: bool,
+) -> Tensor:
+    weight = _decode(parts, shape, blocksize, quant_type, inputs.dtype)
+    return with_update(
+        inputs.mm(weight if transposed else weight.T), (update[0], update[1]) if update else None
+    )
 
 
-_opaque_product = torch.library.custom_op("gossamer::four_bit_product", _product, mutates_args=())
+def _shape_of_product(
+    inputs: Tensor, _parts: Any, _update: Any, shape: Sequence[int], *options: Any
+) -> Tensor:
+    return inputs.new_empty(len(inputs), shape[1] if options[-1] else shape[0])
 
 
-@_opaque_product.register_fake
-def _shape_of_product(inputs: Tensor, parts: list[Tensor], format_json: str, is_backward: bool) -> Tensor:
-    rows, columns = _parse_format(format_json)[0].shape
-    return inputs.new_empty(*inputs.shape[:-1], columns if is_backward else rows)
+# The wrappers of torch.library.custom_op would cost the host as much as the product.
+_operators = torch.library.Library("gossamer", "FRAGMENT")  # type: ignore[no-untyped-call]
+_operators.define(f"four_bit_product{torch.library.infer_schema(_product, mutates_args=())}")  # type: ignore[no-untyped-call]
+_operators.impl("four_bit_product", _product, "CompositeExplicitAutograd")  # type: ignore[no-untyped-call]
+torch.library.register_fake("gossamer::four_bit_product", _shape_of_product, lib=_operators)
 
 
-@functools.cache
-def _parse_format(format_json: str) -> tuple[FourBitFormat, list[str]]:
-    """Return the format and the names of its parts."""
-    stored = msgspec.json.decode(format_json, type=FourBitFormat)
-    return stored, list(stored.parts())
+class _StoredState(msgspec.Struct, frozen=True, kw_only=True):
+    """How a checkpoint describes one matrix."""
+
+    shape: tuple[int, int]
+    quant_type: Literal["nf4", "fp4"] = "nf4"
+    blocksize: Literal[32, 64, 128, 256, 512, 1024, 2048, 4096] = 64
+    dtype: Literal["float32", "bfloat16", "float16"] = "bfloat16"
+    nested_blocksize: Literal[256] | None = None
+    nested_offset: float = 0.0
 
 
 @dataclass(frozen=True, slots=True)
-class StoredFourBit:
+class StoredFourBit(StoredMatrix):
     """A 4-bit matrix in a checkpoint. Indexing dequantizes it, to the dtype that it was quantized from."""
 
-    format: FourBitFormat
-    parts: Mapping[str, Any]
-    """The lazy tensors of ``format.parts()``. The packed weight may be stored under another dtype."""
+    dtype: str
 
     @classmethod
     def take(cls, key: str, state: Any, tensors: dict[str, Any]) -> StoredFourBit:
@@ -206,25 +211,28 @@ class StoredFourBit:
         try:
             if state.get_dtype() != "U8" or math.prod(state.get_shape()) > STATE_BYTES_MAX:
                 raise ValueError("its format is not described")
-            stored = msgspec.convert(json.loads(state[...].numpy().tobytes()), FourBitFormat)
+            stored = msgspec.convert(json.loads(state[...].numpy().tobytes()), _StoredState)
             if not 0 < min(stored.shape) <= max(stored.shape) < 1 << 31:
                 raise ValueError(f"its shape is {stored.shape}")
             tensors[f"{key}.nested_offset"] = torch.tensor(
                 [stored.nested_offset], dtype=torch.float64
             ).float()
+            layout = FourBitFormat(
+                stored.shape, stored.quant_type, stored.blocksize, bool(stored.nested_blocksize)
+            )
             parts = {
                 name: _take_part(tensors, key if name == "weight" else f"{key}.{name}", expected)
-                for name, expected in stored.parts().items()
+                for name, expected in layout.parts().items()
             }
         except (ValueError, RecursionError, msgspec.ValidationError) as error:
             reason = f"the 4-bit tensor {key[:200]} is invalid: {str(error)[:200]}"
             raise unusable("the weights", reason, fix=COPY_AGAIN) from error
         for unused in ("quant_map", "nested_offset"):  # The kernels have their own tables.
             tensors.pop(f"{key}.{unused}", None)
-        return cls(stored, parts)
+        return cls(layout, parts, stored.dtype)
 
     def get_dtype(self) -> str:
-        return _DTYPE_NAMES[self.format.dtype]
+        return _DTYPE_NAMES[self.dtype]
 
     def get_shape(self) -> list[int]:
         return list(self.format.shape)
@@ -233,9 +241,17 @@ class StoredFourBit:
         rows, columns = self.format.shape
         if isinstance(index, slice) and index == slice(index.stop) and 1 < (index.stop or 0) < rows:
             rows = index.stop  # The first rows of a matrix are at the start of each part.
-        needed = msgspec.structs.replace(self.format, shape=(rows, columns))
+        needed = replace(self.format, shape=(rows, columns))
         parts = {name: self.parts[name][: len(part)] for name, part in needed.parts().items()}
-        return needed.dequantize(parts, getattr(torch, needed.dtype))[index]
+        return needed.decode(parts, getattr(torch, self.dtype))[index]
+
+
+def packed_matrices(keys: Collection[str]) -> tuple[set[str], list[str]]:
+    """Return the keys of a checkpoint's 4-bit matrices, and all ``keys`` except those of their scales and states."""
+    packed = {key.rpartition(".quant_state.")[0] for key in keys if key.endswith(STATE_SUFFIXES)}
+    return packed, [
+        key for key in keys if not key.endswith(STATE_SUFFIXES) and key.rpartition(".")[0] not in packed
+    ]
 
 
 def _take_part(tensors: dict[str, Any], key: str, expected: Tensor) -> Any:

@@ -1,7 +1,7 @@
 """Versions of three layers that move and save less data in a step than those of peft and transformers.
 
 Between the matrix products, a GPU spends its time reading and writing activations. These versions consist of ordinary
-PyTorch operators, so they need no compiler. Each replaces the ``forward`` of a module, and calls the original when
+PyTorch operators, so they need no compiler. Each is the ``forward`` of a subclass, and calls the original when
 gradients are off or the dtypes do not suit it. ``training.inner.fast_paths`` checks and installs them.
 
 Shape suffixes: N tokens, I inputs, O outputs, R rank.
@@ -18,8 +18,23 @@ from torch.nn import functional as F
 from torch.utils.checkpoint import checkpoint
 
 from gossamer.training.models.adapters.lora import ADAPTER
+from gossamer.training.models.formats.frozen_linear import FrozenLinear
 from gossamer.training.models.forward.residual_stream import autocasts_to_bf16
 from gossamer.training.models.huggingface import llama_layers, rms_norm_class
+
+
+def fuse(module: Any, forward: Callable[[Any, Tensor], Tensor]) -> None:
+    """Unlike modules with a ``forward`` of their own, those of one subclass share their compiled code."""
+    if not hasattr(module, "plain_forward"):
+        module.__class__ = _subclass(module.__class__, forward)
+
+
+@functools.cache
+def _subclass(base: Any, fused: Callable[[Any, Tensor], Tensor]) -> type:
+    def forward(module: Any, inputs: Tensor) -> Tensor:
+        return fused(module, inputs)
+
+    return type(base.__name__, (base,), {"forward": forward, "plain_forward": base.forward})
 
 
 def is_adapted(module: nn.Module) -> bool:
@@ -62,7 +77,9 @@ def is_rms_norm(module: Any) -> bool:
 
 def rms_norm_forward(norm: Any, inputs: Tensor) -> Tensor:
     """transformers makes several fp32 copies of the input, and saves one. Here only the sums are in fp32."""
-    family, weight = _norm_family(norm.__class__), getattr(norm, "weight", None)
+    if torch.compiler.is_compiling():  # The compiler fuses it with its neighbors.
+        return _original(norm, inputs)
+    family, weight = _norm_family(norm.__class__.__base__), getattr(norm, "weight", None)
     # Llama returns the wider dtype, which autocast would only narrow again.
     widens = family == "Llama" and norm.weight.dtype != inputs.dtype and not autocasts_to_bf16(inputs.device)
     if widens or not torch.is_grad_enabled():
@@ -119,17 +136,20 @@ def _can_fuse(layer: Any, inputs: Tensor) -> bool:
 
 
 def _reduced(layer: Any, inputs_NI: Tensor) -> Tensor:
-    return F.linear(inputs_NI, layer.lora_A[ADAPTER].weight)
+    is_quantized = isinstance(layer.base_layer, FrozenLinear)  # It computes the whole gradient of its inputs.
+    return F.linear(inputs_NI.detach() if is_quantized else inputs_NI, layer.lora_A[ADAPTER].weight)
 
 
 def _with_update(layer: Any, inputs_NI: Tensor, reduced_NR: Tensor) -> Tensor:
-    outputs_NO: Tensor = layer.base_layer(inputs_NI)
-    b_RO = layer.lora_B[ADAPTER].weight.to(outputs_NO.dtype).T
-    return outputs_NO.addmm_(reduced_NR.to(outputs_NO.dtype), b_RO, alpha=layer.scaling[ADAPTER])
+    base, b_OR, scale = layer.base_layer, layer.lora_B[ADAPTER].weight, layer.scaling[ADAPTER]
+    if isinstance(base, FrozenLinear):
+        return base.adapted(inputs_NI, reduced_NR, layer.lora_A[ADAPTER].weight, b_OR * scale)
+    outputs_NO: Tensor = base(inputs_NI)
+    return outputs_NO.addmm_(reduced_NR.to(outputs_NO.dtype), b_OR.to(outputs_NO.dtype).T, alpha=scale)
 
 
-def _original(module: nn.Module, inputs: Tensor) -> Tensor:
-    outputs: Tensor = type(module).forward(module, inputs)
+def _original(module: Any, inputs: Tensor) -> Tensor:
+    outputs: Tensor = module.plain_forward(inputs)
     return outputs
 
 

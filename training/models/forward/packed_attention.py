@@ -13,7 +13,7 @@ import contextlib
 import functools
 from collections.abc import Callable, Iterator, Sequence
 from contextvars import ContextVar
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from itertools import accumulate
 from typing import Any
 
@@ -33,6 +33,11 @@ PADDING_FACTOR_MAX = 4
 
 log = structlog.get_logger()
 
+type Heads = tuple[tuple[int, int], ...]
+"""The number and the size of the heads of the queries, the keys and the values."""
+
+_with_flash_attention: dict[tuple[torch.dtype, Heads], None] = {}
+"""The cases in which it has passed its self-test. The compiler can read this, but cannot run the test."""
 _positions: ContextVar[Tensor | None] = ContextVar("positions", default=None)
 
 
@@ -44,6 +49,8 @@ class Documents:
     dense_mask: Callable[[], Tensor | None]
     window: int | None
     """The number of tokens that each token sees, including itself, if a document is longer."""
+    may_slide: bool = False
+    """True if other documents in such rows could have a ``window``."""
 
     @property
     def is_uneven(self) -> bool:
@@ -59,6 +66,7 @@ class Documents:
         window: int | None = None,
     ) -> Documents:
         offsets = torch.tensor([0, *accumulate(lengths)], dtype=torch.int32, device=device)
+        torch._dynamo.maybe_mark_dynamic(offsets, 0)
         return cls(lengths, offsets, functools.cache(dense_mask), window)
 
 
@@ -160,10 +168,11 @@ def _mask(original: Callable[..., Tensor | None], *args: Any, **options: Any) ->
         return dense_mask()
     lengths, window = document_lengths(positions_BT), options.get("local_size")
     if not window or window >= max(lengths):
-        return Documents.of(lengths, positions_BT.device, dense_mask)
+        may_slide = 0 < (window or 0) < positions_BT.shape[1]
+        return replace(Documents.of(lengths, positions_BT.device, dense_mask), may_slide=may_slide)
     if window == getattr(options.get("config"), "attention_chunk_size", None):  # Chunks do not slide.
         return dense_mask()
-    return Documents.of(lengths, positions_BT.device, dense_mask, window)
+    return replace(Documents.of(lengths, positions_BT.device, dense_mask, window), may_slide=True)
 
 
 def _attention(
@@ -179,33 +188,22 @@ def _attention(
     """Queries, keys and values have the shape (B, H, T, D), and outputs (B, T, H, D)."""
     if not isinstance(attention_mask, Documents):
         return original(module, query, key, value, attention_mask, *args, **options)
-    attend = _attend_within_documents
-    if torch.compiler.is_compiling():  # A graph would hold only for these documents' lengths.
-        attend = torch.compiler.disable(attend)  # type: ignore[no-untyped-call]
-    return attend(original, module, query, key, value, attention_mask, *args, **options)
-
-
-def _attend_within_documents(
-    original: Callable[..., Any],
-    module: Any,
-    query: Tensor,
-    key: Tensor,
-    value: Tensor,
-    attention_mask: Documents,
-    *args: Any,
-    **options: Any,
-) -> Any:
     device, tensors = query.device, (query, key, value)
     given = torch.get_autocast_dtype(device.type) if torch.is_autocast_enabled(device.type) else query.dtype
-    dtype = attention_dtype(device, given)
     changes_scores = any(options.get(name) is not None for name in ("position_bias", "softcap"))
     is_plain = not (args or changes_scores or options.get("dropout")) and key.shape[2] == query.shape[2]
     heads = tuple((each.shape[1], each.shape[3]) for each in tensors)
-    kernel = checked_kernel(device, dtype, heads) if is_plain else None
-    if kernel is efficient_attention and (attention_mask.is_uneven or attention_mask.window):
-        kernel = None
-    elif kernel and attention_mask.window:
-        kernel = checked_kernel(device, dtype, heads, CHECKED_WINDOW)
+    kernel: Kernel | None
+    if not torch.compiler.is_compiling():
+        dtype = attention_dtype(device, given)
+        kernel = _kernel_for(attention_mask, device, dtype, heads) if is_plain else None
+    elif is_plain and not attention_mask.may_slide and (given, heads) in _with_flash_attention:
+        # It needs only a bound on the lengths, so one graph serves all batches.
+        dtype, kernel = given, flash_attention
+        attention_mask = Documents([query.shape[2]], attention_mask.offsets, lambda: None, None)
+    else:
+        uncompiled = torch.compiler.disable(_attention)  # type: ignore[no-untyped-call]
+        return uncompiled(original, module, query, key, value, attention_mask, *args, **options)
     if kernel is None:
         return original(module, query, key, value, attention_mask.dense_mask(), *args, **options)
     query_NHD, key_NHD, value_NHD = (each.transpose(1, 2).flatten(0, 1).to(dtype) for each in tensors)
@@ -213,14 +211,22 @@ def _attend_within_documents(
     return outputs_NHD.view(len(query), -1, *outputs_NHD.shape[1:]), None
 
 
+def _kernel_for(
+    documents: Documents, device: torch.device, dtype: torch.dtype, heads: Heads
+) -> Kernel | None:
+    kernel = checked_kernel(device, dtype, heads)
+    if kernel is flash_attention:
+        _with_flash_attention.setdefault((dtype, heads))
+    if kernel is efficient_attention and (documents.is_uneven or documents.window):
+        return None
+    return checked_kernel(device, dtype, heads, CHECKED_WINDOW) if kernel and documents.window else kernel
+
+
 @functools.cache
 def checked_kernel(
-    device: torch.device, dtype: torch.dtype, heads: tuple[tuple[int, int], ...], window: int | None = None
+    device: torch.device, dtype: torch.dtype, heads: Heads, window: int | None = None
 ) -> Kernel | None:
-    """Return the first kernel that agrees with masked attention, if any.
-
-    ``heads`` has the number and the size of the heads of the queries, the keys and the values.
-    """
+    """Return the first kernel that agrees with masked attention, if any."""
     documents = Documents.of(CHECKED_LENGTHS, device, lambda: None, window)
 
     def run(kernel: Kernel) -> list[Tensor]:

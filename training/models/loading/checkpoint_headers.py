@@ -8,8 +8,8 @@ import torch
 
 from gossamer.training.models import huggingface
 from gossamer.training.models.definition.pretrained_config import CONFIG, PretrainedError
-from gossamer.training.models.formats.checkpoint import WEIGHT_DTYPES, LazyTensor, dequantized
-from gossamer.training.models.formats.four_bit import STATE_SUFFIXES
+from gossamer.training.models.formats.checkpoint import WEIGHT_DTYPES, dequantized
+from gossamer.training.models.formats.four_bit import packed_matrices
 from gossamer.training.models.loading.checkpoint_keys import Renamed, sources_of
 from gossamer.training.safetensors_header import (
     TensorHeader,
@@ -44,16 +44,16 @@ def check_tensors(config: str, headers: Mapping[str, TensorHeader], origin: str)
 
 
 def _mismatches(skeleton: Any, headers: Mapping[str, TensorHeader]) -> Iterator[str]:
-    four_bit = {key.rpartition(".quant_state.")[0] for key in headers if key.endswith(STATE_SUFFIXES)}
-    tensors = dequantized(_without_scales(headers, four_bit))
+    packed, others = packed_matrices(headers)
+    tensors = dequantized({key: headers[key] for key in others})
     parameters = dict(skeleton.named_parameters(remove_duplicate=False))
     loaded: set[str] = set()
     for source in sources_of(skeleton, tensors):
         key, name = source.keys[0], source.names[0]
         dtype, shape = tensors[key].get_dtype(), tensors[key].get_shape()
-        if key in four_bit or dtype in WEIGHT_DTYPES:
+        if key in packed or dtype in WEIGHT_DTYPES:
             loaded.update(source.names)
-        if key in four_bit or name not in parameters:  # The shape of a 4-bit matrix is not in the header.
+        if key in packed or name not in parameters:  # The shape of a packed matrix is not in the header.
             continue
         if dtype not in WEIGHT_DTYPES:
             yield f"{name} has the dtype {dtype!r}, and no scales in a supported format"
@@ -67,12 +67,3 @@ def _mismatches(skeleton: Any, headers: Mapping[str, TensorHeader]) -> Iterator[
     skeleton._adjust_missing_and_unexpected_keys(report)  # Removes those that the architecture tolerates.
     yield from (f"{name} is missing" for name in sorted(report.missing_keys))
     yield from (f"the model has no {name[:200]!r}" for name in sorted(report.unexpected_keys))
-
-
-def _without_scales(headers: Mapping[str, TensorHeader], four_bit: set[str]) -> dict[str, LazyTensor]:
-    """Leave out the tensors that accompany the ``four_bit`` matrices."""
-    return {
-        key: header
-        for key, header in headers.items()
-        if not key.endswith(STATE_SUFFIXES) and key.rpartition(".")[0] not in four_bit
-    }

@@ -18,11 +18,11 @@ from gossamer.training.models import huggingface
 from gossamer.training.models.adapters import lora
 from gossamer.training.models.definition import towers
 from gossamer.training.models.definition.host_tables import lookup_tables
-from gossamer.training.models.formats import four_bit
 from gossamer.training.models.formats.checkpoint import Checkpoint, LazyTensor, PackedTensor
 from gossamer.training.models.formats.dequantization import dequantizes_on
-from gossamer.training.models.formats.four_bit import FourBitFormat, Linear4bit, StoredFourBit
+from gossamer.training.models.formats.frozen_linear import FrozenLinear
 from gossamer.training.models.formats.weight_files import StoredTensor
+from gossamer.training.models.formats.weight_format import WeightFormat, is_stored_as
 from gossamer.training.models.loading.checkpoint_keys import Renamed, Source, sources_of
 
 type Weights = dict[nn.Parameter, Tensor]
@@ -41,10 +41,10 @@ class BaseReader:
     def __init__(self, config: str, files: Sequence[Path]) -> None:
         self.checkpoint = Checkpoint(files)
         self._skeleton = huggingface.build(config, torch.device("meta"))
-        self.layers_path = decoder_layers_path(self._skeleton)
+        self.layers_path = towers.decoder_layers_path(self._skeleton)
         self._parameters: dict[str, nn.Parameter] = {}
         self._names: dict[nn.Parameter, str] = {}
-        self._four_bit: dict[str, Linear4bit] = {}
+        self._quantized: dict[str, FrozenLinear] = {}
         self._quantizing_device = torch.device("cpu")
         self.unpacks_on_host = False
         """True if the checkpoint has packed tensors, but the device cannot dequantize them."""
@@ -78,21 +78,25 @@ class BaseReader:
             for key in source.keys
         }
 
-    def four_bit_layers(self) -> dict[str, FourBitFormat | None]:
-        """Return the paths of the layers to hold in 4 bits, with their formats if the checkpoint is quantized."""
-        four_bit.library()
-        stored = self.checkpoint.tensors
-        is_quantized = any(isinstance(tensor, StoredFourBit) for tensor in stored.values())
-        formats: dict[str, FourBitFormat | None] = {}
+    def layer_formats(self, kind: type[WeightFormat]) -> dict[str, WeightFormat]:
+        """Return the formats of the layers to hold as ``kind``, by their paths.
+
+        A checkpoint that is stored that way keeps its own parameters of the format, and its own choice of layers.
+        """
+        kind.require()
+        stored = {
+            key: each.format for key, each in self.checkpoint.tensors.items() if is_stored_as(each, kind)
+        }
+        formats: dict[str, WeightFormat] = {}
         for path, layer in lora.linear_layers(self._skeleton):
             source = self._sources.get(f"{path}.weight")
             has_own_forward = isinstance(layer, nn.Linear) and type(layer) is not nn.Linear
             if source is None or has_own_forward or path.endswith(UNQUANTIZED_LAYERS):
                 continue
-            if not is_quantized:
-                formats[path] = None
-            elif isinstance(source, Renamed) and isinstance(tensor := stored[source.keys[0]], StoredFourBit):
-                formats[path] = tensor.format
+            if not stored:
+                formats[path] = FrozenLinear.replacing(layer, kind).format
+            elif isinstance(source, Renamed) and source.keys[0] in stored:
+                formats[path] = stored[source.keys[0]]
         return formats
 
     def attach(self, model: nn.Module, device: torch.device) -> None:
@@ -100,8 +104,8 @@ class BaseReader:
         self._parameters = dict(model.named_parameters())
         self._names = {parameter: name for name, parameter in self._parameters.items()}
         for path, layer in model.named_modules():
-            if isinstance(layer, Linear4bit):
-                self._four_bit[f"{path}.weight"] = layer
+            if isinstance(layer, FrozenLinear):
+                self._quantized[f"{path}.weight"] = layer
                 self._names |= {getattr(layer, part): f"{path}.weight" for part in layer.part_names}
         if device.type == "cuda":
             self._quantizing_device = device
@@ -112,29 +116,34 @@ class BaseReader:
             self._packed = {
                 source: {key: (packed[key], list(map(_key_for, packed[key].parts))) for key in source.keys}
                 for source in dict.fromkeys(self._sources.values())
-                if packed.keys() >= set(source.keys) and self._four_bit.keys().isdisjoint(source.names)
+                if packed.keys() >= set(source.keys) and self._quantized.keys().isdisjoint(source.names)
             }
 
     @contextmanager
-    def unrounded(self) -> Iterator[None]:
-        """Meanwhile, the 4-bit layers read their original weights for every call, except in copies of the model."""
+    def as_exported(self, *, is_rounded: bool) -> Iterator[None]:
+        """Meanwhile, quantized layers multiply with their decoded weights, or read their original ones for every call.
+
+        Copies of the model are not affected.
+        """
 
         def forward(name: str, inputs: Tensor) -> Tensor:
-            weight = self._sources[name].loaded(self.checkpoint.tensors)[name][...]
-            return self._four_bit[name].forward_with(weight, inputs)
+            weight = None if is_rounded else self._sources[name].loaded(self.checkpoint.tensors)[name][...]
+            return self._quantized[name].forward_with(weight, inputs)
 
-        for name, layer in self._four_bit.items():
+        for name, layer in self._quantized.items():
             vars(layer)["forward"] = partial(forward, name)
         try:
             yield
         finally:
-            for layer in self._four_bit.values():
+            for layer in self._quantized.values():
                 del vars(layer)["forward"]
 
-    def roundings(self) -> dict[str, Callable[[Tensor], Tensor]]:
-        """Return the function that rounds each weight that is held in 4 bits, by its name."""
-        layer_at = self._skeleton.get_submodule
-        return {f"{path}.weight": Linear4bit(layer_at(path), None).rounded for path in self.four_bit_layers()}
+    def roundings(self, kind: type[WeightFormat]) -> dict[str, Callable[[Tensor], Tensor]]:
+        """Return the function that rounds each weight that is held as ``kind``, by its name."""
+        return {
+            f"{path}.weight": FrozenLinear(self._skeleton.get_submodule(path), weight_format).rounded
+            for path, weight_format in self.layer_formats(kind).items()
+        }
 
     def readable_parameters(self, module: nn.Module) -> list[nn.Parameter]:
         return [each for each in module.parameters() if self._names.get(each) in self._sources]
@@ -182,14 +191,14 @@ class BaseReader:
                 yield from zip(keys, tensor.parts, strict=True)
             return
         for name, value in source.loaded(self.checkpoint.tensors).items():
-            if (layer := self._four_bit.get(name)) is None:
+            if (layer := self._quantized.get(name)) is None:
                 yield self._parameters[name], value
                 continue
             parts: Mapping[str, LazyTensor | Tensor]
-            if isinstance(value, StoredFourBit):
+            if is_stored_as(value, type(layer.format)):
                 parts = value.parts
             else:
-                parts = layer.quantize(value[...].to(self._quantizing_device))
+                parts = layer.encode(value[...].to(self._quantizing_device))
             for part, values in parts.items():
                 yield self._parameters[f"{name.removesuffix('weight')}{part}"], values
 
@@ -200,14 +209,3 @@ def _key_for(part: StoredTensor) -> nn.Parameter:
 
 def _allocate(parameters: Sequence[nn.Parameter]) -> Weights:
     return {each: torch.empty(each.shape, dtype=each.dtype, device="cpu") for each in parameters}
-
-
-def decoder_layers_path(model: Any) -> str | None:
-    """Return the path of the text decoder's largest list of modules."""
-    decoder = set((model.get_decoder() if towers.is_multimodal(model) else model).modules())
-    sizes = {
-        path: sum(parameter.numel() for parameter in module.parameters())
-        for path, module in model.named_modules()
-        if isinstance(module, nn.ModuleList) and module in decoder
-    }
-    return max(sizes, key=lambda path: sizes[path], default=None)

@@ -1,26 +1,23 @@
-"""Loads a frozen base model: resident or streamed, in a floating-point format or in 4 bits."""
+"""Loads a frozen base model: resident or streamed, in a floating-point format or a quantized one."""
 
 from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, Literal
+from typing import Any
 
 import torch
 from torch import nn
 
+from gossamer.training.devices.agreement import wrong_results
 from gossamer.training.models.definition.host_tables import look_up_on_host, lookup_tables
 from gossamer.training.models.definition.towers import unused_parameters
-from gossamer.training.models.formats.four_bit import Linear4bit
+from gossamer.training.models.formats.format_check import works_on
+from gossamer.training.models.formats.frozen_linear import FrozenLinear
+from gossamer.training.models.formats.table import FORMATS, BaseDtype, label_of, plain_dtype
 from gossamer.training.models.loading import pretrained_weights
 from gossamer.training.models.streaming.base_reader import BaseReader
 from gossamer.training.models.streaming.layer_stream import LayerStream, Streaming, placeholder
 from gossamer.training.models.streaming.transfer import upload
-
-type BaseDtype = Literal["fp32", "bf16", "fp16", "nf4"]
-"""The dtype of the frozen base model under adapters."""
-
-_DTYPES = {"fp32": torch.float32, "bf16": torch.bfloat16, "fp16": torch.float16, "nf4": torch.bfloat16}
-"""With nf4, this is the dtype of the layers that are not quantized."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -35,28 +32,31 @@ RESIDENT_FP32 = FrozenBase()
 
 
 def load_frozen(config: str, files: Sequence[Path], base: FrozenBase, device: torch.device) -> Any:
-    """Return the model, with its ``LayerStream`` as the attribute ``layer_stream``. Raises PretrainedError.
+    """Return the model, with its ``LayerStream`` as the attribute ``layer_stream``. Raises GossamerError.
 
-    With nf4, a checkpoint that is already quantized keeps its own 4-bit format and its own choice of layers.
+    Layers are quantized one at a time, as they are read.
     """
+    kind, dtype = FORMATS.get(base.dtype), plain_dtype(base.dtype, device.type)
+    if kind and not works_on(base.dtype, device):
+        raise wrong_results(device, f"products in {label_of(base.dtype)}", "they failed their self-test")
     reader = BaseReader(config, files)
     spared = set() if device.type == "cpu" else reader.spared_parameters()
-    if base.streaming is None and base.dtype != "nf4" and not spared:
-        model = pretrained_weights.load(config, files, dtype=_DTYPES[base.dtype], device=device)
+    if base.streaming is None and not kind and not spared:
+        model = pretrained_weights.load(config, files, dtype=dtype, device=device)
         model.requires_grad_(False)
         reader.attach(model, device)
         model.layer_stream = LayerStream(model, reader, device)
         return model
-    four_bit = reader.four_bit_layers() if base.dtype == "nf4" else {}
+    formats = reader.layer_formats(kind) if kind else {}
     model = pretrained_weights.load(
         config,
         files,
-        dtype=_DTYPES[base.dtype],
-        deferred=reader.deferred_keys(spared | {f"{path}.weight" for path in four_bit}),
+        dtype=dtype,
+        deferred=reader.deferred_keys(spared | {f"{path}.weight" for path in formats}),
     )
     model.requires_grad_(False)
-    for path, stored in four_bit.items():
-        model.set_submodule(path, Linear4bit(model.get_submodule(path), stored))
+    for path, weight_format in formats.items():
+        model.set_submodule(path, FrozenLinear(model.get_submodule(path), weight_format))
     deferred = _move_with_placeholders(model, device)
     reader.attach(model, device)
     model.layer_stream = stream = LayerStream(model, reader, device)

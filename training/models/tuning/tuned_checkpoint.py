@@ -20,6 +20,7 @@ from gossamer.training.models.adapters import lora
 from gossamer.training.models.definition import towers
 from gossamer.training.models.definition.pretrained_config import as_json, unusable, without_quantization
 from gossamer.training.models.formats.checkpoint import WEIGHT_DTYPES, LazyTensor, open_checkpoint
+from gossamer.training.models.formats.table import FORMATS, BaseDtype
 from gossamer.training.models.formats.weight_files import StoredTensor
 from gossamer.training.models.loading import pretrained_weights
 from gossamer.training.models.loading.checkpoint_keys import Converted, Update, sources_of
@@ -57,20 +58,20 @@ def tuned_tensors(
     dtype: torch.dtype | None = None,
     *,
     in_blocks: bool = False,
-    rounded: bool = False,
+    rounded: BaseDtype | None = None,
 ) -> Iterator[tuple[str, Tensor]]:
     """Yield the checkpoint's tensors by key, given the trained ``weights``. Raises PretrainedError.
 
     Weights are converted to ``dtype``; by default each keeps the dtype that it has in the base checkpoint. With
     ``in_blocks``, large tensors are yielded as consecutive blocks of rows. With ``rounded``, the base has the values
-    of its 4-bit form.
+    of that format.
     """
     skeleton = huggingface.build(task.pretrained.config, torch.device("meta"))
     if task.folder is None:
         yield from _without_base(skeleton, weights, dtype or torch.float32)
         return
     files, updates, applied = task.pretrained.weights_in(task.folder), _updates(task, weights), set[Update]()
-    roundings = BaseReader(task.pretrained.config, files).roundings() if rounded else {}
+    roundings = BaseReader(task.pretrained.config, files).roundings(FORMATS[rounded]) if rounded else {}
     updates |= {name: partial(_rounded_first, each, updates.get(name)) for name, each in roundings.items()}
     with open_checkpoint(files) as stored:
         for source in sources_of(skeleton, stored):

@@ -16,14 +16,12 @@ from gossamer.training.models.forward.packed_inputs import take_packed_inputs
 from gossamer.training.models.loading import pretrained_weights
 from gossamer.training.models.loading.embedding_rows import EmbeddingRows
 from gossamer.training.models.pretrained import Pretrained
-from gossamer.training.models.streaming.loading import RESIDENT_FP32, BaseDtype, FrozenBase, load_frozen
+from gossamer.training.models.streaming.loading import RESIDENT_FP32, FrozenBase, load_frozen
 from gossamer.training.models.templates.chat_templates import ChatTemplate
 from gossamer.training.models.templates.prompt_style import PromptStyle
 from gossamer.training.models.tuning.learned_template import chats_after, has_learned_template
 from gossamer.training.spec.models import HuggingFaceSpec
 from gossamer.training.spec.run_spec import RunSpec
-
-__all__ = ["BaseDtype", "TunedModel"]
 
 
 class TunedModel:

@@ -17,6 +17,7 @@ from torch import Tensor
 from gossamer.common.system.files import write_text
 from gossamer.training.data.documents import Conversation, RefusedDocument
 from gossamer.training.models import huggingface
+from gossamer.training.models.formats.table import BaseDtype
 from gossamer.training.models.loading import pretrained_weights
 from gossamer.training.models.pretrained import Pretrained
 from gossamer.training.models.templates.prompt_style import PromptStyle, for_llama_cpp
@@ -63,7 +64,7 @@ def write_gguf(
     languages: Sequence[str] = (),
     dtype: torch.dtype | None = None,
     quantize: Quantization | None = None,
-    rounded: bool = False,
+    rounded: BaseDtype | None = None,
 ) -> WrittenGguf:
     """Export the whole model with the trained ``weights`` as ``dtype``, by default the base model's.
 

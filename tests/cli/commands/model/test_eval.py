@@ -19,6 +19,7 @@ from gossamer.node.home.config import NodeConfig
 from gossamer.node.home.creation import prepare_home
 from gossamer.node.model import scoring
 from gossamer.node.shared_data.pinning_pairs import with_pairs
+from gossamer.training.chat import memory
 from gossamer.training.data.loading.location import DataLocation
 from gossamer.training.devices.capabilities import DeviceCapabilities
 from gossamer.training.publish.model_card import ModelCard
@@ -170,7 +171,7 @@ def test_adapters_score_the_same_on_a_base_that_does_not_fit(scored, tmp_path, m
     (resident,) = scored(*arguments)
     chosen, choose = [], scoring.choose_frozen_base
     monkeypatch.setattr(
-        scoring, "detect_capabilities", lambda _: DeviceCapabilities("cpu", 250_000, fast_bf16=False)
+        memory, "detect_capabilities", lambda _: DeviceCapabilities("cpu", 250_000, fast_bf16=False)
     )
     monkeypatch.setattr(
         scoring, "choose_frozen_base", lambda *given: chosen.append(choose(*given)) or chosen[0]

@@ -18,7 +18,7 @@ from gossamer.node.daemon.control.socket import ask
 from gossamer.node.home.config import NodeConfig
 from gossamer.node.home.creation import prepare_home
 from gossamer.node.home.disk import LocalDisk
-from gossamer.node.model.four_bit_base import FourBitBase
+from gossamer.node.model.rounded_base import RoundedBase
 from gossamer.node.runs import trained_data
 from gossamer.node.runs.lineage import training_through, with_earlier
 from gossamer.node.runs.past_runs import past_run
@@ -181,7 +181,7 @@ async def test_a_running_node_compares_the_bases(home, tmp_path, run):
 
 @pytest.mark.parametrize(("original", "is_used"), [(2.1, True), (1.9, False), (float("nan"), True)])
 def test_the_original_weights_must_be_better(original, is_used):
-    assert FourBitBase(BaseLosses(2.0, original, 100)).is_used == is_used
+    assert RoundedBase("nf4", BaseLosses(2.0, original, 100)).is_used == is_used
 
 
 @pytest.mark.system

@@ -1,4 +1,4 @@
-"""Chooses the base into which adapters that were trained on 4 bits are merged.
+"""Chooses the base into which adapters that were trained on a quantized one are merged.
 
 In a long run, they learn to offset the rounding. After a short one, the original weights tend to be better.
 """
@@ -10,13 +10,15 @@ import structlog
 
 from gossamer.common.errors import GossamerError
 from gossamer.training.inner.document_losses import BaseLosses
+from gossamer.training.models.formats.table import BaseDtype, label_of
 from gossamer.training.spec.run_spec import RunSpec
 
 log = structlog.get_logger()
 
 
 @dataclass(frozen=True, slots=True)
-class FourBitBase:
+class RoundedBase:
+    dtype: BaseDtype
     losses: BaseLosses | None = None
     obstacle: str = ""
     """Why there are no ``losses``."""
@@ -29,7 +31,9 @@ class FourBitBase:
     @property
     def text(self) -> str:
         base = "the rounded weights" if self.is_used else "the original weights"
-        merged = f"the adapters were trained on a base model in 4 bits, and are merged into {base}"
+        merged = (
+            f"the adapters were trained on a base model in {label_of(self.dtype)}, and are merged into {base}"
+        )
         if self.losses is None:
             return f"{merged}; the original ones were not tried"
         return (
@@ -38,11 +42,13 @@ class FourBitBase:
         )
 
 
-async def choose_base(spec: RunSpec, measure: Callable[[], Awaitable[BaseLosses]]) -> FourBitBase:
+async def choose_base(
+    spec: RunSpec, dtype: BaseDtype, measure: Callable[[], Awaitable[BaseLosses]]
+) -> RoundedBase:
     if spec.privacy:
-        return FourBitBase(obstacle="a private run measures no loss")
-    log.info("comparing the base model in 4 bits with the original", activity=True)
+        return RoundedBase(dtype, obstacle="a private run measures no loss")
+    log.info(f"comparing the base model in {label_of(dtype)} with the original", activity=True)
     try:
-        return FourBitBase(await measure())
+        return RoundedBase(dtype, await measure())
     except GossamerError as error:
-        return FourBitBase(obstacle=error.what)
+        return RoundedBase(dtype, obstacle=error.what)
