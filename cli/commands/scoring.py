@@ -16,6 +16,7 @@ from gossamer.cli.inputs.weights import WEIGHTS_NAMES
 from gossamer.cli.views.scores import score_notes, score_table
 from gossamer.common.formatting import percent, rough_duration
 from gossamer.common.system import shell
+from gossamer.common.system.files import is_same_file
 from gossamer.node.daemon.control.socket import Score
 from gossamer.node.daemon.monitoring.activity import ACTIVITY
 from gossamer.node.downloads.hub_data import local_data
@@ -118,7 +119,7 @@ def lm_eval_lines_of_run(run: str | None) -> list[str]:
 
 def _lm_eval_arguments(model: NamedModel) -> str:
     name = os.path.expanduser(model.name)
-    if model.adapters is None or model.weights_folder.samefile(model.adapters):
+    if model.adapters is None or is_same_file(model.weights_folder, model.adapters):
         return f"pretrained={name}"
     adapter = AdapterFolder.read(model.adapters)
     return f"pretrained={adapter.base if adapter.has_hub_base else model.weights_folder},peft={name}"

@@ -16,9 +16,10 @@ import numpy as np
 from blake3 import blake3
 
 from gossamer.training.data.documents import Document, Text
+from gossamer.training.data.files.encodings import uncompressed_name
 from gossamer.training.data.files.scaffolding import ASSETS, MARKUP, suffix_of
 from gossamer.training.data.files.separators import NUMBERED, between_markers, separated
-from gossamer.training.data.files.text_files import DataFile, TextFile, TextFiles, uncompressed_name
+from gossamer.training.data.files.text_files import DataFile, TextFile, TextFiles
 from gossamer.training.data.held_out_pin import SAMPLE_SHARE_MAX, HeldOutPin, sample_of
 from gossamer.training.data.loading.location import DataLocation
 from gossamer.training.data.loading.reading_plan import Reader, ReadingPlan, plan_reading

@@ -4,7 +4,7 @@ import os
 from pathlib import Path
 
 from gossamer.common.errors import GossamerError
-from gossamer.common.system.files import replace
+from gossamer.common.system.files import is_same_file, replace
 from gossamer.node.home.folder import BASE_FOLDER, Home
 from gossamer.node.runs.past_runs import PastRun, past_runs
 
@@ -27,7 +27,7 @@ def detach_bases(home: Home, out: Path, exported: bytes | None) -> list[str]:
 
 def _is_in(file: Path, out: Path) -> bool:
     original = out / file.name if out.is_dir() else out
-    return file.exists() and original.exists() and original.samefile(file)
+    return file.exists() and original.exists() and is_same_file(original, file)
 
 
 def _make_hard(link: Path, run: PastRun, out: Path) -> None:

@@ -9,6 +9,7 @@ import msgspec
 import structlog
 
 from gossamer.common.formatting import pluralize
+from gossamer.training.data.growth import UNPACKED_TIMES_MAX, Overgrown
 
 log = structlog.get_logger()
 
@@ -18,6 +19,7 @@ IGNORED_FIELDS_MAX = NOTES_MAX = 32
 NAME_CHARACTERS_MAX = 80
 PROGRESS_S = 5.0
 LINKED_FROM_OUTSIDE = "read through links that leave the folder"
+WITHOUT_GIT = "git is not installed, so its global rules for ignoring files do not apply"
 
 
 class SkipReason(Enum):
@@ -27,6 +29,7 @@ class SkipReason(Enum):
     PRIVATE_KEY = "file with a private key", "files with private keys"
     CREDENTIALS = "file of credentials", "files of credentials"
     IGNORED = "path that git ignores", "paths that git ignores"
+    SYSTEM_FOLDER = "trash or system folder", "trash or system folders"
     NO_EXAMPLES = "file without examples", "files without examples"
     EMPTY = "empty file", "empty files"
     UNDECODABLE = (
@@ -41,10 +44,7 @@ class SkipReason(Enum):
         "line or passage that is not UTF-8: convert its file with iconv -f ENCODING -t UTF-8",
         "lines or passages that are not UTF-8: convert their files with iconv -f ENCODING -t UTF-8",
     )
-    MARKUP = (
-        "file of markup or unrecognized records: add .txt to its name to learn it as it is",
-        "files of markup or unrecognized records: add .txt to their names to learn them as they are",
-    )
+    MARKUP = "file of markup or unrecognized records", "files of markup or unrecognized records"
     COMPANION = (
         "file that only describes or prepares the data",
         "files that only describe or prepare the data",
@@ -56,6 +56,10 @@ class SkipReason(Enum):
     TAR_ARCHIVE = "tar archive: unpack it with tar -xf", "tar archives: unpack them with tar -xf"
     UNREADABLE = "file that cannot be opened", "files that cannot be opened"
     DAMAGED = "damaged file", "damaged files"
+    OVERGROWN = (
+        f"file that grows to over {UNPACKED_TIMES_MAX} times its size: if it is text, save it uncompressed",
+        f"files that grow to over {UNPACKED_TIMES_MAX} times their size: if they are text, save them uncompressed",
+    )
     LONG_WINDOW = (
         "file from zstd --long: unpack it with zstd -d --long=31",
         "files from zstd --long: unpack them with zstd -d --long=31",
@@ -92,6 +96,8 @@ class SkipReason(Enum):
         """Return the reason for a file whose reading raised ``error``."""
         if isinstance(error, PermissionError):
             return cls.UNREADABLE
+        if isinstance(error, Overgrown):
+            return cls.OVERGROWN
         return cls.LONG_WINDOW if "Frame requires too much memory" in str(error) else cls.DAMAGED
 
 
@@ -156,11 +162,18 @@ class ReadReport:
 
     def sensitive_files(self) -> Iterator[str]:
         """Name the secrets that were left out, and the links that were followed, more fully than the summary."""
-        for why in (SkipReason.PRIVATE_KEY, SkipReason.CREDENTIALS, SkipReason.IGNORED):
+        for why in (
+            SkipReason.PRIVATE_KEY,
+            SkipReason.CREDENTIALS,
+            SkipReason.IGNORED,
+            SkipReason.SYSTEM_FOLDER,
+        ):
             if names := self._skipped.get(why):
                 yield f"left out {names.count:,} {why.value[names.count > 1]}: {names.listed(NAMES_KEPT)}"
         if names := self._notes.get(LINKED_FROM_OUTSIDE):
             yield f"{LINKED_FROM_OUTSIDE}: {names.listed(NAMES_KEPT)}"
+        if WITHOUT_GIT in self._notes:
+            yield WITHOUT_GIT
 
     def undecodable_files(self) -> Iterator[str]:
         """Name what has to be converted, more fully than the summary."""

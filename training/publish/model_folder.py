@@ -17,7 +17,7 @@ from safetensors.torch import save
 from torch import Tensor
 
 from gossamer.common.errors import GossamerError
-from gossamer.common.system.files import write_text
+from gossamer.common.system.files import is_same_file, write_text
 from gossamer.common.system.locks import FOLDER_LOCK
 from gossamer.training.inner.tasks import Task
 from gossamer.training.models.adapters import lora, token_deltas
@@ -206,7 +206,7 @@ def check_not_overwritten(out: Path, base_files: Sequence[Path]) -> None:
     paths += [path.with_name(pretrained_weights.WEIGHTS) for path in shards]
     # The node's files are usually hard links to the originals.
     originals = [(out / file.name if out.is_dir() else out, file) for file in base_files if file.exists()]
-    is_linked = any(original.exists() and original.samefile(file) for original, file in originals)
+    is_linked = any(original.exists() and is_same_file(original, file) for original, file in originals)
     if is_linked or any(path.is_relative_to(out.resolve()) for path in paths):
         raise ModelFolderError(
             f"{out} holds the model that this run started from",

@@ -36,7 +36,7 @@ class Receipt:
 
     def __init__(self, path: Path, run: str) -> None:
         self._path = path
-        self._hashes: dict[tuple[int, int, int, int], str] = {}
+        self._hashes: dict[tuple[int, int | Path, int, int], str] = {}
         found = _read(path)
         self._other_run = found if found and found.run != run else None
         self._contents = found if found and found.run == run else _Contents(run)
@@ -107,7 +107,7 @@ class Receipt:
 
     def _hash(self, file: Path) -> str:
         status = file.stat()
-        version = status.st_dev, status.st_ino, status.st_size, status.st_mtime_ns
+        version = status.st_dev, status.st_ino or file, status.st_size, status.st_mtime_ns
         if status.st_size <= BLOCK_BYTES or version not in self._hashes:  # Large files are read only once.
             digest = blake3()
             with file.open("rb") as opened:

@@ -56,6 +56,12 @@ def exists(path: Path) -> bool:
     return True
 
 
+def is_same_file(first: Path, second: Path) -> bool:
+    """Like ``Path.samefile``, but also on the network drives that give every file the inode number 0."""
+    status, other = first.stat(), second.stat()
+    return os.path.samestat(status, other) if status.st_ino else first.resolve() == second.resolve()
+
+
 def write_text(path: Path, text: str) -> None:
     """Write UTF-8 with the line ends of ``text``, so that all systems produce the same bytes."""
     path.write_bytes(text.encode())

@@ -213,7 +213,7 @@ MEMORY = '<?xml version="1.0"?>\n<tmx><tu><seg>Blwch\nglas</seg></tu></tmx>\n'
 )
 def test_markup_is_left_out_under_any_name(tmp_path, name, data):
     assert learned(write(tmp_path, {name: data, "story": b"A story"})) == ["A story"]
-    assert f"learn it as it is ({name})" in remarks(tmp_path, "text")
+    assert f"markup or unrecognized records ({name})" in remarks(tmp_path, "text")
 
 
 @pytest.mark.parametrize(

@@ -1,17 +1,22 @@
 """Secrets, and what git ignores, are not training data."""
 
+import gzip
 import json
 import os
 import random
 import shutil
 import subprocess
+from collections.abc import Callable
 from pathlib import Path
+from typing import Any
 
 import pytest
 from cryptography.hazmat.primitives import serialization
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
+from gossamer.common.system.files import is_same_file
 from gossamer.training.data.documents import DataError
+from gossamer.training.data.files import git_listing
 from gossamer.training.data.files.text_files import find_files
 from gossamer.training.data.read_report import ReadReport
 
@@ -20,6 +25,8 @@ def key(form: serialization.PrivateFormat = serialization.PrivateFormat.PKCS8) -
     made_up = Ed25519PrivateKey.from_private_bytes(bytes(32))
     return made_up.private_bytes(serialization.Encoding.PEM, form, serialization.NoEncryption()).decode()
 
+
+needs_git = pytest.mark.skipif(not shutil.which("git"), reason="needs git")
 
 BEGIN, BODY, END = key().splitlines()
 SECRETS = {
@@ -34,6 +41,9 @@ SECRETS = {
     "prod.env": "HOST=db\n",
     "config/secrets.yaml": "db: made-up\n",
     "passwords.txt": "bank: made-up\nmail: made-up-too\n",
+    "prod.env.txt": "HOST=db\n",
+    "Chrome Passwords.csv": "site,secret\nbank,made-up\n",
+    "terraform.tfstate": '{"version": 4}\n',
     "hf_token": "made-up-token\n",
     "aws": "[default]\naws_secret_access_key = made/up/key\n",
     "production": "# The database\nexport DB_PASSWORD='made-up'\n",
@@ -56,6 +66,9 @@ DATA = {
 def user(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     for name in ("HOME", "USERPROFILE", "XDG_CONFIG_HOME"):
         monkeypatch.setenv(name, str(tmp_path / "user"))
+    for name in [name for name in os.environ if name.startswith("GIT_")]:
+        monkeypatch.delenv(name)
+    monkeypatch.setenv("GIT_CONFIG_NOSYSTEM", "1")
     return tmp_path / "user"
 
 
@@ -64,6 +77,13 @@ def write(folder: Path, files: dict[str, str], *texts: str) -> Path:
         (folder / name).parent.mkdir(parents=True, exist_ok=True)
         (folder / name).write_bytes(content.encode())
     return folder
+
+
+def git(folder: Path, *arguments: str) -> str:
+    author = ["-c", "user.name=Ada", "-c", "user.email=ada@example.org"]
+    return subprocess.run(
+        ["git", *author, *arguments], cwd=folder, check=True, capture_output=True
+    ).stdout.decode()
 
 
 def found(folder: Path) -> tuple[set[str], str]:
@@ -79,12 +99,60 @@ def test_secrets_are_left_out_and_named_but_mentions_are_data(tmp_path: Path) ->
     assert all(name in said for name in (*SECRETS, "from-powershell"))
 
 
+@pytest.mark.parametrize("pack", [bytes, gzip.compress])
+def test_size_and_compression_hide_no_secret(tmp_path: Path, pack: Callable[[bytes], bytes]) -> None:
+    certificate = f"-----BEGIN CERTIFICATE-----\n{BODY}\n-----END CERTIFICATE-----\n"
+    large = {name: (text + "\n") * (100_000 // len(text)) for name, text in (SECRETS | DATA).items()}
+    large["chain.crt"] = certificate * 1000 + key()
+    suffix = ".gz" if pack is gzip.compress else ""
+    for name, text in large.items():
+        (tmp_path / (Path(name).name + suffix)).write_bytes(pack(text.encode()))
+    assert found(tmp_path)[0] == {name + suffix for name in DATA}
+
+
 def test_a_secret_that_is_named_directly_is_refused(tmp_path: Path) -> None:
-    with pytest.raises(DataError, match="private key"):
+    with pytest.raises(DataError, match="private key") as refused:
         found(write(tmp_path, SECRETS) / "id_ed25519")
+    assert "name" not in refused.value.fix
 
 
+def test_trash_and_system_folders_are_left_out_unless_they_are_the_data(tmp_path: Path) -> None:
+    bins = (
+        "$RECYCLE.BIN",
+        "$Recycle.Bin",
+        "RECYCLER",
+        "System Volume Information",
+        ".Trashes",
+        ".Trash-1000",
+    )
+    bins += ("lost+found", "__MACOSX", "#recycle", "@eaDir")
+    deleted = [f"{number}/{name}/S-1-5/diary.txt" for number, name in enumerate(bins)]
+    write(tmp_path, {}, "recycling/a.txt", "trash", "desktop.ini", *deleted)
+    (tmp_path / "link").symlink_to(deleted[0])
+    names, said = found(tmp_path)
+    assert names == {"recycling/a.txt", "trash"}
+    assert all(name in said for name in (*bins, "link"))
+    assert found(tmp_path / "0" / bins[0])[0] == {"S-1-5/diary.txt"}
+
+
+def test_a_drive_without_inode_numbers_is_read_whole(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    write(tmp_path, {}, "a.txt", "books/b.txt", "news/c.txt")
+    (tmp_path / "news" / "loop").symlink_to(tmp_path)
+    real = os.stat
+
+    def without_inode(*arguments: Any, **options: Any) -> os.stat_result:
+        mode, _, *rest = status = real(*arguments, **options)
+        return os.stat_result((mode, 0, *rest), {"st_mtime_ns": status.st_mtime_ns})
+
+    monkeypatch.setattr(os, "stat", without_inode)
+    assert found(tmp_path)[0] == {"a.txt", "books/b.txt", "news/c.txt"}
+    assert is_same_file(tmp_path / "a.txt", tmp_path / "news/loop/a.txt")
+    assert not is_same_file(tmp_path / "a.txt", tmp_path / "books/b.txt")
+
+
+@needs_git
 def test_rules_of_parents_nested_rules_and_negations(tmp_path: Path, user: Path) -> None:
+    git(tmp_path, "init", "repo")
     write(user, {".gitconfig": "[core]\n\texcludesFile = ~/rules\n", "rules": "*.bak\n"})
     rules = {
         ".gitignore": "*.txt\n",
@@ -175,24 +243,117 @@ def test_rules_that_would_be_lost_are_refused(tmp_path: Path) -> None:
     assert "iconv -f UTF-16LE" in caught.value.fix
 
 
-@pytest.mark.skipif(not shutil.which("git"), reason="needs git")
-def test_random_rules_agree_with_git(tmp_path: Path) -> None:
-    rng, repo = random.Random(0), tmp_path / "repo"
-    folders = ("", "a/", "b/", "a/a/", "a/b/", "b/a/", "a/b/a/")
-    write(repo, {}, "kept", *(folder + name for folder in folders for name in ("c", "c.log", "d.log")))
-    git = ["git", "-C", str(repo)]
-    environ = {name: value for name, value in os.environ.items() if not name.startswith("GIT_")}
-    subprocess.run([*git, "init", "-q"], check=True, env=environ)
+@pytest.mark.parametrize("has_git", [True, False])
+def test_rules_ignore_in_any_case_but_admit_only_in_their_own(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, has_git: bool
+) -> None:
+    if not has_git:
+        monkeypatch.setenv("PATH", "")
+    rules = {".gitignore": "private/\n*.log\n!Kept.log\nday[[:digit:]].txt\n", ".git/info/exclude": "MINE\n"}
+    write(
+        tmp_path, rules, "a.txt", "Private/b.txt", "A.LOG", "one/Kept.log", "two/kept.log", "day1.txt", "mine"
+    )
+    names, said = found(tmp_path)
+    assert names == {"a.txt", "one/Kept.log"}
+    assert ("git is not installed" in said) == (not git_listing.has_git())
+
+
+@needs_git
+def test_what_git_does_not_list_for_other_reasons_is_not_called_ignored(tmp_path: Path) -> None:
+    write(tmp_path, {}, "far/b.txt", "repo/a.txt", "repo/cafe\u0301/c.txt", "repo/inner/d.txt")
+    git(tmp_path, "init", "repo")
+    git(tmp_path, "init", "repo/inner")
+    (tmp_path / "repo/empty/too").mkdir(parents=True)
+    (tmp_path / "repo/more").symlink_to("../far")
+    names, said = found(tmp_path / "repo")
+    assert names == {"a.txt", "cafe\u0301/c.txt", "inner/d.txt", "more/b.txt"}
+    assert "ignores" not in said
+
+
+@needs_git
+def test_a_git_that_cannot_answer_stops_the_reading(tmp_path: Path, user: Path) -> None:
+    git(tmp_path, "init", "repo")
+    write(user, {".gitconfig": "[core\n"})
+    with pytest.raises(DataError, match="git cannot say") as refused:
+        found(write(tmp_path / "repo", {}, "a.txt"))
+    assert ".gitconfig" in refused.value.why
+
+
+@needs_git
+def test_a_repository_cannot_make_git_run_a_program(tmp_path: Path) -> None:
+    git(write(tmp_path, {}, "a.txt"), "init")
+    git(tmp_path, "add", "a.txt")
+    git(tmp_path, "config", "core.fsmonitor", "echo > ran")
+    assert found(tmp_path)[0] == {"a.txt"}
+    assert not (tmp_path / "ran").exists()
+
+
+FOLDERS = ("", "a/", "B/", "a/a/", "a/b/", "B/A/", "a/b/a/")
+NAMES = {folder + name for folder in FOLDERS for name in ("c", "C.log", "d1.log")}
+
+
+def random_rules(rng: random.Random, count: int) -> str:
+    words = (
+        "a",
+        "A",
+        "b",
+        "B",
+        "c",
+        "*",
+        "**",
+        "a**",
+        "*.log",
+        "*.LOG",
+        "[a-c]",
+        "?.log",
+        "d[[:digit:]].log",
+    )
 
     def rule() -> str:
-        parts = rng.choices(("a", "b", "c", "*", "**", "*.log", "[a-c]", "?.log"), k=rng.randint(1, 3))
-        return rng.choice(("", "", "!", "/", "!/")) + "/".join(parts) + rng.choice(("", "", "/"))
+        parts = rng.choices(words, k=rng.choice((1, 1, 2, 3)))
+        return rng.choice(("", "", "", "!", "/", "!/")) + "/".join(parts) + rng.choice(("", "", "/"))
 
+    return "".join(rule() + "\n" for _ in range(rng.randint(0, count)))
+
+
+def listed_by_git(folder: Path, ignores_case: bool) -> set[str]:
+    setting = f"core.ignoreCase={ignores_case}"
+    return set(git(folder, "-c", setting, "ls-files", "-z", "-o", "--exclude-standard").split("\0"))
+
+
+@needs_git
+@pytest.mark.parametrize("checkout", ["repo", "worktree"])
+def test_everything_that_git_ignores_is_left_out(tmp_path: Path, user: Path, checkout: str) -> None:
+    rng, top = random.Random(checkout), tmp_path / checkout
+    git(tmp_path, "init", "repo")
+    git(tmp_path / "repo", "commit", "--allow-empty", "-m", "First")
+    git(tmp_path / "repo", "worktree", "add", "../worktree")
+    write(
+        user, {".gitconfig": "[include]\npath = ~/more\n", "more": "[core]\nexcludesFile = ~/rules # mine\n"}
+    )
+    write(top, {}, "z", *NAMES)
+    ignored = kept = 0
     for _ in range(100):
-        rules = {f"{folder}.gitignore": "\n".join(rule() for _ in range(3)) for folder in folders[:3]}
-        rules[".gitignore"] += "\n!/kept"
-        write(repo, rules)
-        listed = subprocess.check_output(
-            [*git, "ls-files", "-o", "--exclude-standard"], text=True, env=environ
-        )
-        assert found(repo)[0] == set(listed.split()) - set(rules), rules
+        rules = {f"{folder}.gitignore": random_rules(rng, 2) for folder in FOLDERS[:3]}
+        write(top, rules | {".gitignore": rules[".gitignore"] + "!/z\n"})
+        write(tmp_path, {"repo/.git/info/exclude": random_rules(rng, 2), "user/rules": random_rules(rng, 2)})
+        below = rng.choice(FOLDERS[:3])
+        names = {name.removeprefix(below) for name in NAMES if name.startswith(below)}
+        exact, folded = (listed_by_git(top / below, each) & names for each in (False, True))
+        read = found(top / below)[0] - {"z"}
+        if below and not exact & folded:  # A folder that the user names is not ignored as a whole.
+            continue
+        assert read <= exact & folded, rules
+        ignored, kept = ignored + len(names - exact), kept + len(read)
+    assert min(ignored, kept) > 200
+
+
+@needs_git
+def test_no_more_is_left_out_than_git_ignores(tmp_path: Path) -> None:
+    rng = random.Random(0)
+    git(write(tmp_path, {}, "z", *map(str.lower, NAMES)), "init")
+    for _ in range(50):
+        rules = {f"{folder.lower()}.gitignore": random_rules(rng, 3).lower() for folder in FOLDERS[:3]}
+        rules = {name: text.replace("a**", "a*") for name, text in rules.items()}
+        write(tmp_path, rules | {".gitignore": rules[".gitignore"] + "!/z\n"})
+        assert found(tmp_path)[0] == listed_by_git(tmp_path, False) - {"", *rules}, rules

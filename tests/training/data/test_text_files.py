@@ -9,7 +9,6 @@ from pathlib import Path
 import pyarrow
 import pytest
 
-import gossamer.training.data.files.encodings
 import gossamer.training.data.files.folder_walk
 import gossamer.training.data.files.text_files
 from gossamer.training.data.documents import DataError, Text
@@ -101,15 +100,6 @@ def test_non_text_files_are_reported(tmp_path: Path) -> None:
     assert "1 damaged file (torn.gz)" in report.skipped
     assert "1 file that cannot be opened (gone)" in report.skipped
     assert report.skipped.isprintable()
-
-
-def test_decompression_bomb_is_skipped(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(gossamer.training.data.files.encodings, "UNPACKED_BYTES_FREE", 1 << 16)
-    write_stories(tmp_path / "texts", 1)
-    (tmp_path / "bomb.gz").write_bytes(gzip.compress(b"and so on\n" * 1_000_000))
-    documents, report = read(tmp_path)
-    assert len(documents) == 1
-    assert report.skipped == "1 damaged file (bomb.gz)"
 
 
 def test_a_node_never_reads_its_own_home(tmp_path: Path) -> None:

@@ -6,20 +6,17 @@ import io
 import re
 import zlib
 from collections.abc import Iterator
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from pathlib import Path
 from typing import BinaryIO, cast
 
 from gossamer.common.user_text import UndecodableText, decode_blocks, decode_sample
 from gossamer.training.data.documents import DataError
+from gossamer.training.data.growth import Growth
 from gossamer.training.data.read_report import ReadProgress, SkipReason, printable_name
 
 BLOCK = 1 << 20
 HEAD_BYTES = 4096
-
-UNPACKED_TIMES_MAX = 300
-UNPACKED_BYTES_FREE = 64 << 20
-"""A file may decompress to this size or ``UNPACKED_TIMES_MAX`` times its own, if that is more. Text never nears it."""
 
 READ_ERRORS = (OSError, EOFError, zlib.error, ValueError)
 
@@ -30,6 +27,7 @@ _XZ_MAGIC = b"\xfd7zXZ\x00"
 _BZIP2_MAGIC = tuple(b"BZh%d1AY&SY" % level for level in range(1, 10))
 """It includes the marker of the first block, because a text could begin with the three letters."""
 COMPRESSION_MAGIC = (_GZIP_MAGIC, _ZSTD_MAGIC, _XZ_MAGIC, *_BZIP2_MAGIC)
+_COMPRESSION_SUFFIX = re.compile(r"\.(gz|zstd?|xz|bz2)$", re.IGNORECASE)
 _DOCUMENT_MAGIC = (b"%PDF-", b"{\\rtf")
 """Magic numbers of document formats that could be mistaken for plain text."""
 _CONTROLS = bytes(set(range(32)) - set(b"\t\n\r\f\v\b\x1a\x1b")) + b"\x7f"
@@ -100,34 +98,33 @@ def begins_like_text(path: Path, size: int) -> bool:
     return not head.startswith(_DOCUMENT_MAGIC) and _is_text(head)
 
 
-def open_decompressed(path: Path, size: int) -> io.BufferedReader:
+def open_decompressed(path: Path, size: int, block: int = BLOCK) -> io.BufferedReader:
     """Open the first ``size`` bytes of a possibly growing file, or the whole content of a compressed one."""
     file = path.open("rb")
     head = file.peek()
     if not head.startswith(COMPRESSION_MAGIC):
-        return _buffered(_Truncated(file, size))
-    file.close()
-    return _buffered(_Bounded(_decompressor(path, head), max(UNPACKED_BYTES_FREE, UNPACKED_TIMES_MAX * size)))
+        return io.BufferedReader(_Truncated(file, size), block)
+    return io.BufferedReader(_Decompressed(file, head), block)
 
 
-def _decompressor(path: Path, head: bytes) -> BinaryIO:
+def _decompressor(file: BinaryIO, head: bytes) -> BinaryIO:
     if head.startswith(_GZIP_MAGIC):
-        return cast(BinaryIO, gzip.open(path))
+        return cast(BinaryIO, gzip.open(file))
     if head.startswith(_XZ_MAGIC):
-        return _open_xz(path)
+        return _open_xz(file)
     import pyarrow  # Imported lazily because it is large.
 
     compression = "zstd" if head.startswith(_ZSTD_MAGIC) else "bz2"
-    return cast(BinaryIO, pyarrow.input_stream(str(path), compression=compression))
+    return cast(BinaryIO, pyarrow.input_stream(file, compression=compression))
 
 
-def _open_xz(path: Path) -> BinaryIO:
+def _open_xz(file: BinaryIO) -> BinaryIO:
     """Python is often built without lzma, so neither that module nor its error type may be needed elsewhere."""
     try:
         import lzma
     except ImportError as error:
         raise DataError(
-            f"cannot read {printable_name(path)}",
+            f"cannot read {printable_name(file.name)}",
             why="this Python was built without the module lzma",
             fix="unpack the file: xz -d FILE",
         ) from error
@@ -139,7 +136,11 @@ def _open_xz(path: Path) -> BinaryIO:
             except lzma.LZMAError as error:
                 raise ValueError(str(error)) from error
 
-    return cast(BinaryIO, XzFile(path))
+    return cast(BinaryIO, XzFile(file))
+
+
+def uncompressed_name(name: str) -> str:
+    return _COMPRESSION_SUFFIX.sub("", name)
 
 
 def is_compressed(path: Path) -> bool:
@@ -151,7 +152,7 @@ def content_head(path: Path) -> bytes:
     head = _raw_head(path)
     if not head.startswith(COMPRESSION_MAGIC):
         return head
-    with suppress(*READ_ERRORS), _decompressor(path, head) as stream:
+    with suppress(*READ_ERRORS), path.open("rb") as file, _decompressor(file, head) as stream:
         return stream.read(HEAD_BYTES)
     return b""
 
@@ -160,10 +161,6 @@ def _raw_head(path: Path) -> bytes:
     with suppress(OSError), path.open("rb", buffering=0) as stream:
         return stream.read(HEAD_BYTES)
     return b""
-
-
-def _buffered(stream: _Truncated) -> io.BufferedReader:
-    return io.BufferedReader(cast(io.RawIOBase, stream), BLOCK)
 
 
 class _Truncated(io.RawIOBase):
@@ -185,8 +182,23 @@ class _Truncated(io.RawIOBase):
         super().close()
 
 
-class _Bounded(_Truncated):
+class _Decompressed(io.RawIOBase):
+    """Reading raises Overgrown if the content is far too large for the file."""
+
+    def __init__(self, file: BinaryIO, head: bytes) -> None:
+        self._file, self._growth, self._opened = file, Growth(), ExitStack()
+        self._opened.enter_context(file)
+        self._stream = self._opened.enter_context(_decompressor(file, head))
+
+    def readable(self) -> bool:
+        return True
+
     def readinto(self, buffer: bytearray) -> int:  # type: ignore[override]
-        if not self._left:
-            raise ValueError("it decompresses to far more than text would")
-        return super().readinto(buffer)
+        block = self._stream.read(min(len(buffer), BLOCK))
+        self._growth.add(len(block), position=self._file.tell())
+        buffer[: len(block)] = block
+        return len(block)
+
+    def close(self) -> None:
+        self._opened.close()
+        super().close()

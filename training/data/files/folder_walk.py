@@ -1,16 +1,25 @@
-"""Lists the files of a data folder, without secrets, hidden files, what git ignores and a node's own files."""
+"""Lists the files of a data folder, without secrets, trash, hidden files, what git ignores and a node's own files."""
 
 import os
+import re
 import stat
 from collections.abc import Iterator
-from functools import lru_cache
+from functools import cache, lru_cache, partial
+from itertools import chain
 from pathlib import Path
 from typing import NamedTuple
 
 from gossamer.training.data.documents import DataError
-from gossamer.training.data.files.git_ignore import IGNORE_FILE, IgnoreRules
+from gossamer.training.data.files.git_ignore import IGNORE_FILE, IgnoreRules, is_repository
+from gossamer.training.data.files.git_listing import has_git
 from gossamer.training.data.files.secrets import secret_in
-from gossamer.training.data.read_report import LINKED_FROM_OUTSIDE, ReadReport, SkipReason, printable_name
+from gossamer.training.data.read_report import (
+    LINKED_FROM_OUTSIDE,
+    WITHOUT_GIT,
+    ReadReport,
+    SkipReason,
+    printable_name,
+)
 
 FILES_MAX = 1_000_000
 REMEMBERED_FILES = 1 << 16
@@ -30,6 +39,13 @@ IN_HOME = NODE_FILES | {
     "tokens",
 }
 """What a node creates in its home. Other files there may be the user's data, as in a container with one volume."""
+_SYSTEM_FOLDER = re.compile(
+    r"[$#@]recycle(\.bin)?|recycle[rd]|\.?trash(es|-\d+)?|network trash folder|\.?temporary ?items"
+    r"|system volume information|lost\+found|found\.\d{3}|__macosx|@eadir|[#~]snapshot|@recently-snapshot"
+    r"|\$(windows\.~\w+|sysreset|winreagent)|windows\.old|config\.msi|msocache",
+    re.IGNORECASE,
+)
+"""Where Windows, macOS, Linux and network drives keep deleted files, earlier versions and their own data."""
 _ANY_NAME = "\0"
 """Only a rule that ignores everything matches this."""
 
@@ -54,10 +70,10 @@ def walk(root: Path, home: Path | None, report: ReadReport) -> list[FoundFile]:
     if not root.is_dir():
         return [_named_file(root)]
     is_published = _is_download(root) or _is_shared_copy(root)
-    found = _Walk(root, home, None if is_published else IgnoreRules.above(_real(root), _is_home))
-    for fewer in (IgnoreRules(), None):  # The user named this folder, so git cannot rule out all of it.
-        if found.is_ignored_as_a_whole:
-            found = _Walk(root, home, fewer)
+    for rules in chain(() if is_published else IgnoreRules.from_strictest(_real(root), _is_home), [None]):
+        found = _Walk(root, home, rules)
+        if not found.is_ignored_as_a_whole:  # The user named this folder, so git cannot rule out all of it.
+            break
     report.add(found.report.counts())
     return found.files
 
@@ -68,7 +84,7 @@ def _named_file(path: Path) -> FoundFile:
         raise DataError(
             f"{printable_name(path)} is a {secret.value[0]}",
             why="a model can repeat what it has learned, so secrets are never training data",
-            fix="pass other data, or a copy without the secret and under another name",
+            fix="pass other data: --data PATH",
         )
     return file
 
@@ -81,9 +97,13 @@ class _Walk:
         self.report = ReadReport()
         self._root, self._home, self._rules = _real(root), home, rules
         self._finds_secrets = not _is_shared_copy(root)
-        self._names_links = self._finds_secrets and not _is_download(root)
+        self._is_users = self._finds_secrets and not _is_download(root)
+        self._rules_below = rules and cache(partial(rules.down, self._root))
         self._has_ignored = False
-        self._visited: set[tuple[int, int]] = set()
+        self._visited: set[str] = set()
+        """Real paths, because some network drives give all folders the same inode number."""
+        if rules and not has_git() and any(map(is_repository, self._root.parents)):
+            self.report.note(WITHOUT_GIT)
         folders = list(self._visit(root, "", rules))[::-1]
         while folders:
             folder, prefix, rules = folders.pop()
@@ -98,7 +118,7 @@ class _Walk:
         if not self._has_ignored or self._rules is None:
             return False
         only_readme = all(file.name.lower().startswith("readme") for file in self.files)
-        return not self.files or (only_readme and self._rules.ignores(_ANY_NAME, is_folder=False))
+        return not self.files or (only_readme and self._rules.matches(_ANY_NAME, is_folder=False))
 
     def _visit(
         self, folder: Path, prefix: str, rules: IgnoreRules | None
@@ -106,10 +126,10 @@ class _Walk:
         """Collect the files of ``folder``, and yield its folders. Raises OSError."""
         entries = self._entries(folder)
         if rules and prefix and any(entry.name in (IGNORE_FILE, ".git") for entry in entries):
-            rules = rules.reading(folder)
+            rules = rules.reading(_real(folder))
+        if rules and any(entry.name == ".git" for entry in entries) and not has_git():
+            self.report.note(WITHOUT_GIT)
         for entry in entries:
-            if entry.name.startswith("."):
-                continue
             name = prefix + entry.name
             try:
                 if not self._admits(entry, name, rules):
@@ -122,16 +142,17 @@ class _Walk:
                 self.report.skip(SkipReason.UNREADABLE, name)
 
     def _entries(self, folder: Path) -> list[os.DirEntry[str]]:
-        status = folder.stat()
-        if (inode := (status.st_dev, status.st_ino)) in self._visited or _belongs_to_node(folder, self._home):
+        if (real := os.path.realpath(folder)) in self._visited or _belongs_to_node(folder, self._home):
             return []
-        self._visited.add(inode)
+        self._visited.add(real)
         with os.scandir(folder) as scanned:
             entries = sorted(scanned, key=lambda entry: entry.name)
         return entries if NODE_FILES.isdisjoint(entry.name for entry in entries) else []
 
     def _admits(self, entry: os.DirEntry[str], name: str, rules: IgnoreRules | None) -> bool:
         """Report why not. Raises OSError."""
+        if _is_hidden(entry.name):
+            return False
         is_folder = entry.is_dir()
         shown = f"{name}/" if is_folder else name
         # Windows links folders with junctions, which are no symbolic links.
@@ -141,7 +162,12 @@ class _Walk:
         target = _real(Path(entry.path)) if is_link else None
         if target and _belongs_to_node(target, self._home):
             return False
-        if (rules and rules.ignores(entry.name, is_folder=is_folder)) or (target and self._ignores(target)):
+        if self._is_users and self._is_in_system_folder(entry, target):
+            self.report.skip(SkipReason.SYSTEM_FOLDER, shown)
+            return False
+        if entry.name.startswith("."):  # A file with the name of a trash folder, or one in a download.
+            return False
+        if (rules and rules.ignores(entry, is_folder=is_folder)) or (target and self._ignores(target)):
             self.report.skip(SkipReason.IGNORED, shown)
             self._has_ignored = True
             return False
@@ -149,16 +175,24 @@ class _Walk:
         if self._finds_secrets and not is_folder and (secret := _secret_of(entry, names)):
             self.report.skip(secret, name)
             return False
-        if target and self._names_links and not target.is_relative_to(self._root):
+        if target and self._is_users and not target.is_relative_to(self._root):
             self.report.note(LINKED_FROM_OUTSIDE, shown)
         return True
 
+    def _is_in_system_folder(self, entry: os.DirEntry[str], target: Path | None) -> bool:
+        """The folders above the root do not count, because the user has named it."""
+        folders = [entry.name] if entry.is_dir() else []
+        if target:
+            above = (target, *target.parents) if entry.is_dir() else target.parents
+            folders += [each.name for each in above if not self._root.is_relative_to(each)]
+        return any(map(_SYSTEM_FOLDER.fullmatch, folders))
+
     def _ignores(self, target: Path) -> bool:
         """Return whether a link leads to something in this folder that git ignores."""
-        if self._rules is None or self._root not in target.parents:
+        if self._rules_below is None or self._root not in target.parents:
             return False
-        rules = self._rules.down(self._root, target.parent.relative_to(self._root).parts)
-        return rules is None or rules.ignores(target.name, is_folder=target.is_dir())
+        rules = self._rules_below(target.parent.relative_to(self._root).parts)
+        return rules is None or rules.ignores(target, is_folder=target.is_dir())
 
     def _add(self, file: FoundFile) -> None:
         self.files.append(file)
@@ -168,6 +202,11 @@ class _Walk:
                 why="every file is scanned before training starts",
                 fix="pass a folder with fewer files, or put many texts in one .jsonl file",
             )
+
+
+def _is_hidden(name: str) -> bool:
+    """A hidden trash folder is named like any other."""
+    return (name.startswith(".") and not _SYSTEM_FOLDER.fullmatch(name)) or name.lower() == "desktop.ini"
 
 
 def _secret_of(entry: os.DirEntry[str], names: tuple[str, ...]) -> SkipReason | None:

@@ -1,9 +1,14 @@
-"""Decides what git ignores, from the files of rules that apply to a folder. It needs no git."""
+"""Decides which entries of a folder are ignored.
+
+In a repository, git says so. The files of rules are also read here, because they count where git does not apply them:
+outside a repository, without git, and in UTF-16.
+"""
 
 import os
 import re
 from collections.abc import Callable, Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
+from itertools import takewhile
 from pathlib import Path
 from typing import NamedTuple
 
@@ -11,12 +16,25 @@ from pathspec.patterns.gitignore.basic import GitIgnoreBasicPattern
 
 from gossamer.common.user_text import UndecodableText, decode_text
 from gossamer.training.data.documents import DataError
+from gossamer.training.data.files.git_listing import Kept, kept_by_git, key_of
 from gossamer.training.data.read_report import printable_name
 
 IGNORE_FILE = ".gitignore"
 RULES_BYTES_MAX = 1 << 20
 
-_EXCLUDES_FILE = re.compile(r'^\s*excludesfile\s*=\s*"?([^"\r\n]*[^"\s])', re.IGNORECASE | re.MULTILINE)
+_CLASSES = {
+    "[:alnum:]": "0-9A-Za-z",
+    "[:alpha:]": "A-Za-z",
+    "[:blank:]": " \t",
+    "[:digit:]": "0-9",
+    "[:lower:]": "a-z",
+    "[:punct:]": '"-.!:-@^-`{-~',
+    "[:space:]": " \t-\r",
+    "[:upper:]": "A-Z",
+    "[:xdigit:]": "0-9A-Fa-f",
+}
+"""The library does not translate these."""
+_CLASS = re.compile("|".join(map(re.escape, _CLASSES)))
 
 
 class _Rule(NamedTuple):
@@ -29,8 +47,11 @@ class _Rule(NamedTuple):
     is_for_folders: bool
 
     @classmethod
-    def parse(cls, line: str) -> _Rule | None:
-        line = line if line.endswith("\\ ") else line.rstrip(" ")
+    def parse(cls, line: str, *, any_case: bool) -> _Rule | None:
+        """``any_case`` widens only the rules that ignore."""
+        line = _CLASS.sub(
+            lambda found: _CLASSES[found[0]], line if line.endswith("\\ ") else line.rstrip(" ")
+        )
         pattern = line.removesuffix("/")
         try:
             whole = GitIgnoreBasicPattern(pattern)
@@ -41,7 +62,9 @@ class _Rule(NamedTuple):
         if not (whole.regex and name):
             return None
         depth = len(parts) - 1 - (not parts[0]) if len(parts) > 1 and "**" not in parts else None
-        return cls(whole.regex, name, depth, bool(whole.include), pattern != line)
+        flags = re.IGNORECASE if any_case and whole.include else re.NOFLAG
+        path, name = (re.compile(each.pattern, flags) for each in (whole.regex, name))
+        return cls(path, name, depth, bool(whole.include), pattern != line)
 
     def matches(self, path: str, name: str, *, is_folder: bool) -> bool:
         is_possible = (is_folder or not self.is_for_folders) and self.depth in (None, path.count("/"))
@@ -49,10 +72,11 @@ class _Rule(NamedTuple):
 
 
 class _RuleFile:
-    def __init__(self, path: Path) -> None:
-        self._rules = [rule for line in reversed(_read(path).splitlines()) if (rule := _Rule.parse(line))]
+    def __init__(self, path: Path, *, any_case: bool) -> None:
+        lines = reversed(key_of(_read(path)).splitlines())
+        self._rules = [rule for line in lines if (rule := _Rule.parse(line, any_case=any_case))]
         names = (rule.name.pattern.removeprefix("^") for rule in self._rules)
-        self._any_name = re.compile("|".join(names))
+        self._any_name = re.compile("|".join(names), re.IGNORECASE if any_case else re.NOFLAG)
         """Dismisses most files with one match."""
 
     def __bool__(self) -> bool:
@@ -71,57 +95,75 @@ class IgnoreRules:
 
     files: tuple[tuple[_RuleFile, str], ...] = ()
     """In the order of precedence, each with the path from its own folder to this one."""
+    kept: Kept | None = None
+    """What git keeps here, if it has a say."""
+    any_case: bool = True
 
     @classmethod
-    def above(cls, folder: Path, is_boundary: Callable[[Path], bool]) -> IgnoreRules:
-        """Return the rules of ``folder``, and those of the repository around it unless that ignores the folder.
+    def from_strictest(cls, folder: Path, is_boundary: Callable[[Path], bool]) -> Iterator[IgnoreRules]:
+        """Yield ever fewer rules for ``folder``, in case that the earlier ones leave nothing of it.
 
-        The search for the repository ends at a folder that ``is_boundary``.
+        The search for a repository around it ends at a folder that ``is_boundary``.
         """
-        for top in (folder, *folder.parents):
-            if is_boundary(top):
-                break
-            if os.path.lexists(top / ".git"):
-                if rules := cls().reading(top).down(top, folder.relative_to(top).parts):
-                    return rules
-                break
-        return cls().reading(folder)
+        above = takewhile(lambda each: not is_boundary(each), (folder, *folder.parents))
+        top = next(filter(is_repository, above), folder)
+        for any_case in (True, False):
+            rules = cls(any_case=any_case)._with_files_of(top).down(top, folder.relative_to(top).parts)
+            if rules is not None:
+                yield rules._with_answer(top, folder)
+        yield cls()._with_files_of(folder)
+        yield cls()
 
     def reading(self, folder: Path) -> IgnoreRules:
         """Add the rules that ``folder`` itself has. A repository inside another starts afresh."""
-        files = self.files
-        if os.path.lexists(folder / ".git"):
-            files = tuple((rules, "") for path in _excludes(folder) if (rules := _RuleFile(path)))
-        own = _RuleFile(folder / IGNORE_FILE)
-        return IgnoreRules(((own, ""), *files) if own else files)
+        return self._with_files_of(folder)._with_answer(folder, folder)
+
+    def _with_files_of(self, folder: Path) -> IgnoreRules:
+        paths, files = [folder / IGNORE_FILE], self.files
+        if is_repository(folder):
+            paths, files = [*paths, folder / ".git" / "info" / "exclude"], ()
+        own = ((rules, "") for path in paths if (rules := _RuleFile(path, any_case=self.any_case)))
+        return replace(self, files=(*own, *files))
+
+    def _with_answer(self, top: Path, folder: Path) -> IgnoreRules:
+        kept = kept_by_git(top, folder, any_case=self.any_case) if is_repository(top) else None
+        return self if kept is None else replace(self, kept=kept)
 
     def inside(self, name: str) -> IgnoreRules:
-        return IgnoreRules(tuple((rules, f"{path}{name}/") for rules, path in self.files))
+        name = key_of(name)
+        files = tuple((rules, f"{path}{name}/") for rules, path in self.files)
+        return replace(self, files=files, kept=self.kept and self.kept.get(name, {}))
 
     def down(self, folder: Path, names: tuple[str, ...]) -> IgnoreRules | None:
         """Return the rules of a folder below this ``folder``, or None if it is ignored."""
         rules = self
         for name in names:
-            if rules.ignores(name, is_folder=True):
+            if rules.ignores(folder := folder / name, is_folder=True):
                 return None
-            rules = rules.inside(name).reading(folder := folder / name)
+            rules = rules.inside(name).reading(folder)
         return rules
 
-    def ignores(self, name: str, *, is_folder: bool) -> bool:
+    def ignores(self, entry: os.DirEntry[str] | Path, *, is_folder: bool) -> bool:
+        name = key_of(entry.name)
+        if self.kept is not None and name not in self.kept and _could_be_listed(entry):
+            return True
+        return self.matches(name, is_folder=is_folder)
+
+    def matches(self, name: str, *, is_folder: bool) -> bool:
+        """Return whether the files of rules ignore ``name``."""
         for rules, path in self.files:
             if (verdict := rules.verdict(path, name, is_folder=is_folder)) is not None:
                 return verdict
         return False
 
 
-def _excludes(top: Path) -> Iterator[Path]:
-    """Yield the repository's own file of rules, and then the user's."""
-    yield top / ".git" / "info" / "exclude"
-    home = Path(os.path.expanduser("~"))
-    settings = Path(os.environ.get("XDG_CONFIG_HOME") or home / ".config") / "git"
-    configs = (settings / "config", home / ".gitconfig", top / ".git" / "config")
-    named = [path for config in configs for path in _EXCLUDES_FILE.findall(_read(config))]
-    yield top / os.path.expanduser(named[-1]) if named else settings / "ignore"
+def is_repository(folder: Path) -> bool:
+    return os.path.lexists(folder / ".git")
+
+
+def _could_be_listed(entry: os.DirEntry[str] | Path) -> bool:
+    """Git lists no empty or unreadable folder, and no pipe, whatever its rules say."""
+    return entry.is_symlink() or entry.is_file() or any(files for _, _, files in os.walk(entry))
 
 
 def _read(path: Path) -> str:

@@ -5,10 +5,10 @@ from functools import lru_cache
 from pathlib import Path
 
 from gossamer.common.user_text import decode_sample
-from gossamer.training.data.files.encodings import content_head
+from gossamer.training.data.files.encodings import content_head, uncompressed_name
 from gossamer.training.data.files.folder_walk import REMEMBERED_FILES
 from gossamer.training.data.files.separators import begins_with_separator
-from gossamer.training.data.files.text_files import DataFile, uncompressed_name
+from gossamer.training.data.files.text_files import DataFile
 
 PAGES = (".html", ".htm", ".xhtml", ".mhtml")
 MARKUP = (*PAGES, ".xml", ".svg", ".json", ".jsonl", ".ndjson", ".csv", ".tsv")

@@ -2,13 +2,18 @@
 
 import os
 import re
+from contextlib import suppress
+from pathlib import Path
 
 from gossamer.common.private_keys import holds_private_key
 from gossamer.common.user_text import decode_sample
+from gossamer.training.data.files.encodings import READ_ERRORS, open_decompressed, uncompressed_name
 from gossamer.training.data.read_report import SkipReason
 
 EXAMINED_BYTES_MAX = 64 << 10
-"""Keys and credentials are small, so larger files are not opened."""
+"""A file of any size is judged by its name and by this much of its beginning."""
+BUNDLE_BYTES_MAX = 16 << 20
+"""A key may follow any number of certificates, so this much is searched if the beginning has one."""
 WORDS_OF_PROSE = 6
 
 _RECORDS = (".jsonl", ".ndjson", ".csv", ".tsv", ".parquet", ".arrow")
@@ -20,11 +25,13 @@ _SUBJECT = (
 _CREDENTIALS_NAME = re.compile(
     r".*\.(env|tfvars|tfstate|kubeconfig)|\.env\..*|.*\.env\.(local|dev|prod|bak)\w*"
     r"|[._]?(netrc|pgpass(\.conf)?|htpasswd|git-credentials|npmrc|pypirc)|kubeconfig(\.ya?ml)?"
-    r"|(client_secret.*|kaggle|token|auth)\.json|rclone\.conf|wp-config\.php|master\.key"
+    r"|(client_secret.*|bitwarden_export.*|kaggle|token|auth)\.json|rclone\.conf|wp-config\.php|master\.key"
     rf"|{_SUBJECT}(\.\w+)?\.(ya?ml|toml|ini|cfg|conf|properties|xml)|(credentials|secrets)(\.\w+)?\.json"
 )
-_SUSPECT_NAME = re.compile(rf"{_SUBJECT}(\.(txt|json))?|(.*[-_.])?token(\.txt)?|.*\.key")
+_SUSPECT_NAME = re.compile(rf"{_SUBJECT}(\.(txt|json|[ct]sv))?|(.*[-_.])?token(\.txt)?|.*\.key")
 """A story or an article may have such a name too."""
+_COPY_SUFFIX = re.compile(r"(\.(txt|bak|backup|old|orig)|~)\Z")
+"""Editors and backups append these to a name."""
 _WORD = re.compile(r"(?<!\S)[^\W\d_]+[,.]?(?!\S)|[\u0e00-\u9fff]{2}")
 _SETTING = re.compile(r"\s*(?:[#;].*|\[.*\]|(?:export )?(?P<name>[\w.-]+)\s*=\s*(?P<value>.*))?")
 _SECRET_SETTING = re.compile(
@@ -37,6 +44,7 @@ _LITERAL = re.compile(
 )
 _COLUMNS_OF_LOGINS = (
     {"url", "username", "password"},
+    {"account", "login name", "password"},
     {"login_username", "login_password"},
     {"access key id", "secret access key"},
 )
@@ -45,19 +53,34 @@ _COLUMNS_OF_LOGINS = (
 
 def secret_in(path: str, size: int, names: tuple[str, ...]) -> SkipReason | None:
     """Return the kind of secret that a file is. A link has two ``names``. Raises OSError."""
-    if not 0 < size <= EXAMINED_BYTES_MAX:
+    if size <= 0:
         return None
-    with open(path, "rb", buffering=0) as file:
-        content = file.read(size)
-    text = decode_sample(content)
-    if not names[0].lower().endswith(_RECORDS) and holds_private_key(text):
-        return SkipReason.PRIVATE_KEY
-    is_named = any(_is_named_like_credentials(os.path.basename(name).lower(), text) for name in names)
+    names = tuple(uncompressed_name(os.path.basename(name)).lower() for name in names)
+    text = _beginning(path, size, EXAMINED_BYTES_MAX)
+    if not names[0].endswith(_RECORDS):
+        is_bundle = "-----BEGIN " in text
+        if holds_private_key(_beginning(path, size, BUNDLE_BYTES_MAX) if is_bundle else text):
+            return SkipReason.PRIVATE_KEY
+    is_named = any(_is_named_like_credentials(name, text) for name in names)
     return SkipReason.CREDENTIALS if is_named or _sets_a_secret(text) or _lists_logins(text) else None
 
 
+def _beginning(path: str, size: int, bytes_max: int) -> str:
+    """Return whole lines, after decompression. Whatever reads a damaged file reports it. Raises OSError."""
+    content = b""
+    with (
+        open_decompressed(Path(path), min(size, bytes_max), EXAMINED_BYTES_MAX) as stream,
+        suppress(*READ_ERRORS),
+    ):
+        content = stream.read(bytes_max)
+    text = decode_sample(content)
+    return text[: text.rfind("\n") + 1 or None] if len(content) == bytes_max else text
+
+
 def _is_named_like_credentials(name: str, text: str) -> bool:
-    return bool(_CREDENTIALS_NAME.fullmatch(name) or (_SUSPECT_NAME.fullmatch(name) and not _is_prose(text)))
+    names = (name, _COPY_SUFFIX.sub("", name))
+    is_suspect = any(map(_SUSPECT_NAME.fullmatch, names))
+    return any(map(_CREDENTIALS_NAME.fullmatch, names)) or (is_suspect and not _is_prose(text))
 
 
 def _is_prose(text: str) -> bool:
@@ -79,5 +102,5 @@ def _sets_a_secret(text: str) -> bool:
 
 
 def _lists_logins(text: str) -> bool:
-    header = {column.strip('"\r ') for column in text[:300].partition("\n")[0].lower().split(",")}
+    header = {column.strip('"\r ') for column in re.split(r"[,;\t]", text[:300].partition("\n")[0].lower())}
     return any(columns <= header for columns in _COLUMNS_OF_LOGINS)

@@ -4,6 +4,7 @@ import re
 from collections.abc import Iterator
 
 from gossamer.training.data.documents import Text
+from gossamer.training.data.files.subtitles import SUBTITLES, spoken_lines
 from gossamer.training.data.read_report import ReadReport
 
 END_MARKERS = ("<|endoftext|>", "<|end_of_text|>", "</s>", "<eos>")
@@ -31,6 +32,9 @@ def separated(text: Text, report: ReadReport) -> Iterator[Text]:
     """Yield the texts between the separators in ``text``, which is a file or a part of one."""
     if (pages := _wet_pages(text, report)) is not None:
         yield from pages
+    elif (spoken := spoken_lines(text.text)) is not None:
+        report.note(SUBTITLES)
+        yield from [Text(spoken, ends=text.ends)] if spoken else []
     else:
         yield from between_markers(_without_line_ids(text, report), report)
 

@@ -1,6 +1,5 @@
 """Finds the files in a data directory, never a node's own, and streams text files as documents."""
 
-import re
 from abc import ABC, abstractmethod
 from collections.abc import Iterator
 from dataclasses import dataclass
@@ -20,12 +19,12 @@ from gossamer.training.data.files.encodings import (
 from gossamer.training.data.files.folder_walk import walk
 from gossamer.training.data.files.separators import separated
 from gossamer.training.data.files.undecodable import UndecodableFiles
+from gossamer.training.data.growth import Overgrown
 from gossamer.training.data.read_report import ReadReport, SkipReason, printable_name
 
 SECTION_CHARACTERS = 1 << 20
 """Longer files are read as several documents."""
 
-_COMPRESSION_SUFFIX = re.compile(r"\.(gz|zstd?|xz|bz2)$", re.IGNORECASE)
 TOKEN_SUFFIXES = (".bin", ".npy", ".ds")
 """Tokenized corpora, as nanoGPT, Megatron, OLMo and datatrove write them."""
 UNPACK_TAR = "unpack it with tar -xf FILE, and pass the folder"
@@ -64,10 +63,6 @@ class DataFile(NamedTuple):
     """Set if it is known, and damaged bytes are to be replaced. Otherwise the file must decode without error."""
 
 
-def uncompressed_name(name: str) -> str:
-    return _COMPRESSION_SUFFIX.sub("", name)
-
-
 def find_files(root: Path, exclude: Path | None, report: ReadReport) -> list[DataFile]:
     """Return the file ``root``, or the data files below it. ``exclude`` is the node's home. Raises DataError."""
     try:
@@ -78,13 +73,13 @@ def find_files(root: Path, exclude: Path | None, report: ReadReport) -> list[Dat
 
 def unreadable(path: Path, error: Exception) -> DataError:
     reason = error.strerror if isinstance(error, OSError) and error.strerror else error
-    return DataError(
-        f"cannot read {printable_name(path)}: {reason}",
-        why="without data there is nothing to train on",
-        fix="pass an existing, readable file or folder"
-        if isinstance(error, OSError) and error.errno
-        else "the file is damaged: remove it or write it again",
-    )
+    why, fix = "without data there is nothing to train on", "the file is damaged: remove it or write it again"
+    if isinstance(error, Overgrown):
+        why = "it could fill the memory or the disk"
+        fix = "remove it, or if it is text, save it as an uncompressed .jsonl or .txt file"
+    elif isinstance(error, OSError) and error.errno:
+        fix = "pass an existing, readable file or folder"
+    return DataError(f"cannot read {printable_name(path)}: {reason}", why=why, fix=fix)
 
 
 @dataclass(frozen=True, slots=True)

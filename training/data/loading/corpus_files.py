@@ -6,13 +6,12 @@ from collections.abc import Callable, Iterator
 from functools import lru_cache
 from pathlib import PurePath
 
-from gossamer.training.data.files.encodings import begins_like_text, content_head
+from gossamer.training.data.files.encodings import begins_like_text, content_head, uncompressed_name
 from gossamer.training.data.files.folder_walk import REMEMBERED_FILES
 from gossamer.training.data.files.scaffolding import is_index_table
 from gossamer.training.data.files.text_files import (
     TOKEN_SUFFIXES,
     DataFile,
-    uncompressed_name,
 )
 from gossamer.training.data.parsing.structured_files import StructuredFiles, format_of
 from gossamer.training.data.read_report import SkipReason

@@ -19,13 +19,18 @@ from typing import Any, BinaryIO, Literal, TextIO
 
 from gossamer.common.errors import Fix
 from gossamer.training.data.documents import Completion, Conversation, DataError, Document, Text
-from gossamer.training.data.files.encodings import BLOCK, READ_ERRORS, is_compressed, open_decompressed
+from gossamer.training.data.files.encodings import (
+    BLOCK,
+    READ_ERRORS,
+    is_compressed,
+    open_decompressed,
+    uncompressed_name,
+)
 from gossamer.training.data.files.folder_walk import REMEMBERED_FILES
 from gossamer.training.data.files.text_files import (
     DataFile,
     FileSource,
     TextFile,
-    uncompressed_name,
     unreadable,
 )
 from gossamer.training.data.parsing.chat_exports import as_chat_export
@@ -40,6 +45,7 @@ from gossamer.training.data.parsing.record_values import (
     describe_type,
 )
 from gossamer.training.data.parsing.records import ComparedAnswers, PreferenceData, Record, RecordReader
+from gossamer.training.data.parsing.table_batches import ARROW_ROWS, arrow_batches, parquet_batches
 from gossamer.training.data.read_report import (
     ReadProgress,
     ReadReport,
@@ -60,7 +66,6 @@ JSON_FORMATS = (".jsonl", ".ndjson", ".json")
 TEXT_FORMATS = (*JSON_FORMATS, ".csv", ".tsv")
 COLUMNAR_FORMATS = (".parquet", ".arrow")
 FORMATS = (*TEXT_FORMATS, *COLUMNAR_FORMATS)
-ARROW_ROWS = 256
 EXTRA_SUFFIXES = (".gz", ".zst", ".txt")
 """Suffixes that compressors and some editors append after the format's own."""
 DELIMITERS = ",;\t|"
@@ -508,14 +513,16 @@ def open_columnar(file: DataFile, stack: ExitStack) -> tuple[list[str], Iterator
     try:
         if is_parquet:
             table = pyarrow.parquet.ParquetFile(source, buffer_size=BLOCK)
-            return table.schema_arrow.names, table.iter_batches(batch_size=ARROW_ROWS, use_threads=False)
+            return table.schema_arrow.names, parquet_batches(table, file.size)
         has_footer = source.read(6) == b"ARROW1"
         source.seek(0)
         if has_footer:
             table = pyarrow.ipc.open_file(source)
-            return table.schema.names, map(table.get_batch, range(table.num_record_batches))
+            return table.schema.names, arrow_batches(
+                map(table.get_batch, range(table.num_record_batches)), source
+            )
         table = pyarrow.ipc.open_stream(source)
-        return table.schema.names, iter(table)
+        return table.schema.names, arrow_batches(table, source)
     except (ValueError, OSError) as error:
         raise NoExamples(f"is not {'a Parquet' if is_parquet else 'an Arrow'} file") from error
 

@@ -15,8 +15,6 @@ from gossamer.training.data.documents import DataError
 from gossamer.training.data.files.encodings import (
     BLOCK,
     READ_ERRORS,
-    UNPACKED_BYTES_FREE,
-    UNPACKED_TIMES_MAX,
     open_decompressed,
 )
 from gossamer.training.data.files.text_files import DataFile, TextFile
@@ -24,11 +22,11 @@ from gossamer.training.data.loading.location import DataLocation
 from gossamer.training.data.parsing.record_tally import NoExamples, RecordTally
 from gossamer.training.data.parsing.record_values import UnusableExample
 from gossamer.training.data.parsing.structured_files import (
-    ARROW_ROWS,
     COLUMNAR_FORMATS,
     StructuredFiles,
     open_columnar,
 )
+from gossamer.training.data.parsing.table_batches import parquet_batches
 from gossamer.training.data.read_report import (
     ReadProgress,
     ReadReport,
@@ -81,7 +79,7 @@ def unpack(
     require_space(target, (2 if file.local else 3) * (end - start), "the data", why=why, fix=MAKE_ROOM)
     with file.open() if file.local else open_download(file, end - start, store, progress) as stream:
         if file.access == "row groups":
-            _write_table(_row_groups(extent, stream, store), target, file)
+            _write_table(_row_groups(extent, stream, store), target)
         elif file.access == "whole":
             path = file.local.path if file.local else _copy(stream, target.with_name("download"))
             return _convert(file, path, location, target)
@@ -102,7 +100,7 @@ def _row_groups(extent: Extent, stream: Any, store: ShardStore) -> Any:
     footer = None if file.local else parquet.read_metadata(parquet_footer(file, store))
     is_one_request = file.local is None and file.size <= extent.parts * REQUEST_BYTES
     table = parquet.ParquetFile(stream, metadata=footer, pre_buffer=is_one_request, buffer_size=REQUEST_BYTES)
-    return table.iter_batches(ARROW_ROWS, range(*extent.range_in(table.num_row_groups)), use_threads=False)
+    return parquet_batches(table, file.size, range(*extent.range_in(table.num_row_groups)))
 
 
 def _copy(stream: Any, target: Path, on_progress: Callable[[int], object] = int) -> Path:
@@ -120,7 +118,7 @@ def _convert(file: SourceFile, path: Path, location: DataLocation, target: Path)
     text = TextFile.of(plain := original._replace(path=path, size=path.stat().st_size))
     if file.format in COLUMNAR_FORMATS:
         with ExitStack() as stack:
-            _write_table(open_columnar(plain, stack)[1], target, file)
+            _write_table(open_columnar(plain, stack)[1], target)
     elif access_of(path, file.format) == "lines":
         replace(path, target)
     elif reason := text.why_not_text():
@@ -162,7 +160,7 @@ def _write_records(
     return UnpackingNotes(report.counts(), tally.is_doubtful)
 
 
-def _write_table(batches: Iterable[Any], target: Path, file: SourceFile) -> None:
+def _write_table(batches: Iterable[Any], target: Path) -> None:
     """Write an Arrow stream, or an empty file if there are no rows."""
     import pyarrow
 
@@ -171,5 +169,3 @@ def _write_table(batches: Iterable[Any], target: Path, file: SourceFile) -> None
         for batch in batches:
             writer = writer or stack.enter_context(pyarrow.ipc.new_stream(out, batch.schema))
             writer.write_batch(batch)
-            if out.tell() > max(UNPACKED_BYTES_FREE, UNPACKED_TIMES_MAX * file.size):
-                raise ValueError("it decompresses to far more than text would")

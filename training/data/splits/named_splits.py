@@ -8,9 +8,10 @@ from pathlib import Path, PurePath
 from typing import Literal, NamedTuple
 
 from gossamer.training.data.documents import DataError
+from gossamer.training.data.files.encodings import uncompressed_name
 from gossamer.training.data.files.folder_walk import REMEMBERED_FILES
 from gossamer.training.data.files.scaffolding import head_of
-from gossamer.training.data.files.text_files import DataFile, uncompressed_name
+from gossamer.training.data.files.text_files import DataFile
 from gossamer.training.data.read_report import printable_name
 from gossamer.training.data.splits.copies import original_name
 

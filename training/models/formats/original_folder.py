@@ -4,6 +4,7 @@ import contextlib
 import os
 from pathlib import Path
 
+from gossamer.common.system.files import is_same_file
 from gossamer.training.models.definition.pretrained_config import CONFIG
 
 NOTE = "linked-from"
@@ -22,6 +23,6 @@ def original_folder(weights: Path) -> Path:
         candidates.insert(0, Path(os.fsdecode(weights.with_name(NOTE).read_bytes())))
     for folder in candidates:
         with contextlib.suppress(OSError):
-            if (folder / weights.name).samefile(weights) and (folder / CONFIG).is_file():
+            if is_same_file(folder / weights.name, weights) and (folder / CONFIG).is_file():
                 return folder
     return weights.parent.resolve()
