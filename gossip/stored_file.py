@@ -39,6 +39,13 @@ class StoredFile[T]:
             raise OSError(str(error)) from error
         return value
 
+    async def read_or[D](self, disk: Disk, default: D) -> T | D:
+        """Like ``read``, but return ``default`` if the file is missing. A limit must never be lost to damage."""
+        try:
+            return await self.read(disk)
+        except FileNotFoundError:
+            return default
+
     async def load(self, disk: Disk, *, warning: str = "") -> T | None:
         """Like ``read``, but return None on failure, and log ``warning`` unless the file is just missing."""
         try:

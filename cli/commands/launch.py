@@ -27,6 +27,7 @@ from gossamer.cli.inputs.invites import RUN_ID
 from gossamer.cli.inputs.public_network import no_members_error
 from gossamer.cli.inputs.run_ids import find_run, names_a_run
 from gossamer.cli.inputs.swarm_lists import FoundSwarm, find_swarm, read_swarm
+from gossamer.common.background import in_thread
 from gossamer.common.imports import large_imports
 from gossamer.node.daemon.node_start import NodeStart, StartedBy
 from gossamer.node.downloads.meter import HubMeter
@@ -40,11 +41,13 @@ from gossamer.node.starting.bootstrap import split_bootstrap
 from gossamer.node.starting.planner import Planner
 from gossamer.node.starting.preparing import prepare_start
 from gossamer.node.starting.privacy import accept_invite
+from gossamer.node.starting.remembering import OptionsKeeper
 from gossamer.node.starting.resolving import StartRequest, resolve_start
 from gossamer.node.starting.target import FromSpec, Join, Resume, Target, target_of_file
 from gossamer.p2p.identity.keys import Identity
 
 if TYPE_CHECKING:
+    from gossamer.node.daemon.context import DaemonContext
     from gossamer.node.daemon.trainer_process import TrainerProcess
 
 
@@ -102,11 +105,14 @@ def run(
         start = resolve_start(home, target, request)
         startup.begin(start, peer)
         start_notices.print_resolved(common, start)
-        with prepare_start(start, target, request, planner) as prepared:
-            start_notices.print_prepared(common, prepared)
-            start_notices.print_access(common, prepared, request)
-            on_up = partial(welcome, common, prints_invite=fine_tune is not None)
-            serve(replace(prepared.start, on_up=on_up), prepared.trainer)
+        with OptionsKeeper(start) as options:
+            options.store(target.earlier if isinstance(target, FromSpec) else target.run)
+            with prepare_start(start, target, request, planner) as prepared:
+                options.store(prepared.start.run_id)  # That of a new run depends on its model.
+                start_notices.print_prepared(common, prepared)
+                start_notices.print_access(common, prepared, request)
+                on_up = partial(_on_up, common, options, prints_invite=fine_tune is not None)
+                serve(replace(prepared.start, on_up=on_up), prepared.trainer)
 
 
 def join(
@@ -140,12 +146,22 @@ def join(
         start = resolve_start(home, Join(swarm.run, swarm.addresses), request)
         if not start.bootstrap and not config.lan:
             raise no_members_error(swarm.run, public_peers)
-        key = accept_invite(home, swarm.invite) if swarm.invite else None
-        if swarm.invite and key == "ticket":
-            start = replace(start, ticket=swarm.invite.ticket)
-        startup.begin(start, peer)
-        start_notices.print_joining(common, start, key, peer, is_new=is_new)
-        serve(replace(start, waits_for_seat=wait, on_up=partial(welcome, common, prints_invite=False)))
+        with OptionsKeeper(start) as options:
+            options.store(swarm.run)
+            key = accept_invite(home, swarm.invite) if swarm.invite else None
+            if swarm.invite and key == "ticket":
+                start = replace(start, ticket=swarm.invite.ticket)
+            startup.begin(start, peer)
+            start_notices.print_joining(common, start, key, peer, is_new=is_new)
+            on_up = partial(_on_up, common, options, prints_invite=False)
+            serve(replace(start, waits_for_seat=wait, on_up=on_up))
+
+
+async def _on_up(
+    common: CommandContext, options: OptionsKeeper, context: DaemonContext, *, prints_invite: bool
+) -> None:
+    await in_thread(options.confirm, context)
+    await welcome(common, context, prints_invite=prints_invite)
 
 
 def _beyond_closed(

@@ -36,6 +36,10 @@ _RELAYS = _network(
 _ALLOW = _network("--allow", "Connect only with the peer ids given here. Can be repeated.", metavar="PEER")
 _LAN = _network("--lan/--no-lan", "Discover members on the local network, and be discoverable there.")
 _DHT = _network("--dht/--no-dht", "Find members by run id through the DHT that nodes of all runs share.")
+_WHOLE_FILES = _network(
+    "--share-whole-files/--no-share-whole-files",
+    "Send newcomers the data of a run from before version 0.7.0: whole files, with ignored columns and any secrets.",
+)
 _METRICS = _network("--metrics-listen", "Serve Prometheus metrics at this address.", metavar="IP:PORT")
 _TRAIN = _training(
     "--train/--no-train",
@@ -110,6 +114,7 @@ class NodeFlags:
     wait_for: Annotated[int | None, _WAIT_FOR] = None
     display_name: Annotated[str | None, _DISPLAY_NAME] = None
     metrics_listen: Annotated[str | None, _METRICS] = None
+    share_whole_files: Annotated[bool | None, _WHOLE_FILES] = None
     linger: Annotated[bool, _LINGER] = True
     bootstrap_only: BootstrapOnly = False
 
@@ -160,4 +165,5 @@ class NodeFlags:
             "part": self.part,
             "wait_for": self.wait_for,
             "display_name": self.display_name,
+            "share_whole_files": self.share_whole_files,
         }

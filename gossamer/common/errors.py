@@ -13,9 +13,13 @@ class GossamerError(Exception):
 
     is_routine = False
     """True if it also occurs in a healthy run, so that only a user who asked for something should hear of it."""
+    settings: tuple[str, ...] = ()
+    """The settings whose values may be to blame. A start that fails with this error does not remember them."""
 
-    def __init__(self, what: str, *, why: str = "", fix: Fix = "") -> None:
+    def __init__(self, what: str, *, why: str = "", fix: Fix = "", setting: str = "") -> None:
         super().__init__(what)
+        if setting:
+            self.settings = (setting,)
         self.what = what
         self.why = why
         self.fixes = [fix] if isinstance(fix, str) else list(fix)
@@ -49,9 +53,13 @@ class AdvertError(GossamerError):
 class AddressError(GossamerError):
     """An address is malformed, cannot be dialled, or cannot be listened on by this machine."""
 
+    settings = ("listen", "metrics_listen")
+
 
 class PortInUse(GossamerError):
     """The listening port is taken; a second listener would silently steal half the connections."""
+
+    settings = AddressError.settings
 
 
 class DiskFull(GossamerError):

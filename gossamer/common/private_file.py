@@ -1,5 +1,6 @@
 """Files that only their owner may read, such as keys and settings."""
 
+import contextlib
 import os
 from pathlib import Path
 
@@ -29,6 +30,23 @@ def write_atomically(path: Path, data: bytes) -> None:
     replace(partial, path, durable=True)
 
 
+def check_drive(folder: Path, error_type: type[GossamerError]) -> None:
+    """Raise ``error_type`` if other users could read even a private file in ``folder``."""
+    probe, readers = folder / f".{os.getpid()}.probe", ""
+    with contextlib.suppress(OSError):  # Whatever writes there next says what is wrong.
+        try:
+            os.close(access.create_private_file(probe))
+            readers = access.other_readers(probe)
+        finally:
+            delete(probe)
+    if readers:
+        raise error_type(
+            f"the drive of {folder} cannot hold a home, because its file system has no permissions",
+            why=f"as on exFAT or FAT, other users could read this node's keys there ({readers})",
+            fix="put the home on another drive, and always pass: --home PATH    data and exports can stay on this one",
+        )
+
+
 def read_private(path: Path, error_type: type[GossamerError], *, use: str, risk: str) -> bytes:
     """Read ``path``. Raises FileNotFoundError, or ``error_type`` if it is unreadable or other users can read it.
 
@@ -44,6 +62,7 @@ def read_private(path: Path, error_type: type[GossamerError], *, use: str, risk:
             f"cannot read {path}: {error.strerror}", why=use, fix=access.permission_fix(path.parent)
         ) from error
     if readers:
+        check_drive(path.parent, error_type)
         raise error_type(
             f"{path} can be read by other users ({readers})", why=risk, fix=access.privacy_fix(path)
         )

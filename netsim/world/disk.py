@@ -233,15 +233,20 @@ class SimDisk:
         return any(path in self.files_in(path.rpartition("/")[0]) for path in paths)
 
     def flip_random_bit(self, rng: random.Random) -> tuple[str, int] | None:
-        """Flip a bit in a uniformly chosen file. Return its path and the byte offset, or None if the disk is empty."""
+        """Flip a bit in a uniformly chosen file. Return its path and the byte offset, or None if none was flipped."""
         paths = sorted(
             path for folder in self._folders.values() for path, data in folder.files.items() if data
         )
         if not paths:
             return None
         path = rng.choice(paths)
-        byte = rng.randrange(len(self._folder(path).files[path]))
-        self.flip_bit(path, byte, rng.randrange(8))
+        byte, bit = rng.randrange(len(self._folder(path).files[path])), rng.randrange(8)
+        if path in (
+            "blocked.json",
+            "pause.json",
+        ):  # A node would not start until its user has repaired these.
+            return None
+        self.flip_bit(path, byte, bit)
         return path, byte
 
     def files_in(self, folder: str) -> dict[str, bytes]:

@@ -43,7 +43,7 @@ from gossamer.training.models.formats.base_weights import (
 )
 from gossamer.training.models.loading.adapter_folder import is_adapter, model_folder
 from gossamer.training.models.loading.pretrained_weights import write_index
-from gossamer.training.models.pretrained import Pretrained
+from gossamer.training.models.pretrained import Pretrained, check_reachable
 from gossamer.training.spec.models import HuggingFaceSpec
 from gossamer.training.spec.run_spec import RunSpec
 
@@ -71,6 +71,8 @@ class BaseSource:
         """Return the description of the Hugging Face model ``ref``, without its weights."""
         folder = await _cached_folder(spec) if self.path is None else self.path
         own = None
+        if self.path is not None:
+            check_reachable(self.path)
         if folder is not None and folder.is_dir():
             own = partial(_packed_files, folder, spec)
             if self.path is None:

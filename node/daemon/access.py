@@ -41,14 +41,15 @@ def open_swarm(file: Path) -> None:
 def check_unlisted(key_file: Path, config: NodeConfig) -> None:
     """Raise ConfigError if ``config`` would list a private run in public."""
     if config.public:
-        raise _already_private(key_file, "pass --no-public")
+        raise _already_private(key_file, "pass --no-public", "public")
 
 
-def _already_private(key_file: Path, fix: str) -> ConfigError:
+def _already_private(key_file: Path, fix: str, setting: str = "") -> ConfigError:
     return ConfigError(
         "this run is already private",
         why="its other members connect only with the swarm key",
         fix=[fix, f"or open it on every member: {shell.remove_file(key_file)}, and pass --no-private once"],
+        setting=setting,
     )
 
 
@@ -65,6 +66,7 @@ def check_may_be_listed(spec: RunSpec, config: NodeConfig) -> None:
             f"--public is refused, because {spec.name} is a one-byte run",
             why="probes cannot be verified, so any visitor could spoil the model",
             fix=unlisted,
+            setting="public",
         )
     if config.public and not is_for_strangers(spec):
         raise ConfigError(
@@ -74,4 +76,5 @@ def check_may_be_listed(spec: RunSpec, config: NodeConfig) -> None:
                 unlisted,
                 "or write a spec with the rules for strangers: gossamer train new public.toml --public",
             ],
+            setting="public",
         )

@@ -28,6 +28,7 @@ from gossamer.node.daemon.access import check_may_be_listed, check_unlisted, loa
 from gossamer.node.daemon.control.socket import serve_control
 from gossamer.node.daemon.dashboard.local_node import LocalNodeSource
 from gossamer.node.daemon.dashboard.server import serve_dashboard
+from gossamer.node.daemon.limit_files import check_limit_files
 from gossamer.node.daemon.live_settings import LiveSettings
 from gossamer.node.daemon.monitoring.logs import announce
 from gossamer.node.daemon.monitoring.metrics_server import listen_for_metrics
@@ -129,6 +130,7 @@ async def open_daemon_context(
         settings = LiveSettings(start)
         startup.annotate = settings.annotate
         identity = Identity.load(home.identity_file)
+        await check_limit_files(home, run)
         for address in (*config.announce, *filter(parse_relay, config.listen)):  # These are sent to peers.
             check_address(address, chars_max=limits.address_chars_max)
         key_file = home.swarm_key_file(run)

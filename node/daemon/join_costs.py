@@ -14,7 +14,7 @@ from gossamer.node.estimates.member_needs import Footprint, MemberNeeds, traffic
 from gossamer.node.estimates.traffic import Traffic
 from gossamer.node.estimates.write_budget import DAY_S
 from gossamer.node.home.config import NodeConfig
-from gossamer.node.runs.run_options import OPTIONS_FILE
+from gossamer.node.runs.run_options import has_been_up
 from gossamer.node.status import stewards_text
 from gossamer.training.devices.selection import resolve_device
 from gossamer.training.inner.workload import workload_of
@@ -26,9 +26,7 @@ EXAMPLE_UPLINK_MBIT = 10
 
 
 def is_first_join(context: DaemonContext) -> bool:
-    """A run's options are stored once its node has been up."""
-    options = context.home.run_folder(run_id(context.spec)) / OPTIONS_FILE
-    return context.start.started_by == "join" and not options.exists()
+    return context.start.started_by == "join" and not has_been_up(context.home, run_id(context.spec))
 
 
 async def log_costs(

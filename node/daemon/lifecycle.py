@@ -24,7 +24,6 @@ from gossamer.node.downloads.meter import HubMeter
 from gossamer.node.home.disk import LocalDisk
 from gossamer.node.home.folder import Home
 from gossamer.node.peers.contact import Contact, LocalPeer
-from gossamer.node.runs.run_options import OPTIONS_FILE
 from gossamer.node.status import NodeStatus
 from gossamer.training.spec.run_spec import RunSpec
 
@@ -86,7 +85,8 @@ async def serve_daemon(
         await nursery.start(keeper.run)
         addresses = context.transport.local.addresses
         log.info(f"{kind} up", peer=contact.local, run=context.spec.name, addresses=addresses)
-        nursery.start_soon(complete_start, context)
+        if context.start.on_up is not None:
+            nursery.start_soon(context.start.on_up, context)
         for work in background:
             nursery.start_soon(work)
         ACTIVITY.on_change = None  # From now on, asking for more time would delay the watchdog.
@@ -95,19 +95,6 @@ async def serve_daemon(
         nursery.cancel_scope.cancel()
     await keeper.finish()
     return commands.handed_over
-
-
-async def complete_start(context: DaemonContext) -> None:
-    """Store the options, which have now proved to work, and tell the command that the node is up."""
-    if (options := context.start.to_remember) is not None:
-        if context.spec.shared_data:  # The run has its own copy by now.
-            options = options.without("data_path", "columns")
-        try:
-            await context.disk.write_atomic(OPTIONS_FILE, options.to_bytes())
-        except (OSError, UnicodeError) as error:
-            log.warning("cannot store the options: repeat them to resume", why=str(error))
-    if context.start.on_up is not None:
-        await context.start.on_up(context)
 
 
 def _attach_relays(contact: Contact, context: DaemonContext) -> None:

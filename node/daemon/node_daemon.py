@@ -29,7 +29,7 @@ from gossamer.node.daemon.monitoring.recorder import HistoryRecorder
 from gossamer.node.daemon.monitoring.terminal import TERMINAL
 from gossamer.node.daemon.node_start import NodeStart, StartedBy
 from gossamer.node.daemon.overview import OverviewServer
-from gossamer.node.daemon.own_data import OwnData
+from gossamer.node.daemon.own_data import OwnData, check_data_is_used
 from gossamer.node.daemon.process.keep_awake import keep_awake, system_lock
 from gossamer.node.daemon.process.machine_watch import MachineWatch
 from gossamer.node.daemon.program_gateway import ProgramGateway
@@ -77,10 +77,15 @@ RESULT_EVERY_S = 1.0
 def run_node(start: NodeStart, trainer: TrainerProcess | None) -> bool:
     """Run a node until it stops. Return whether it handed over, or raise GossamerError."""
     keep_freed_memory()
-    check_spec = partial(_check_started_by, start.started_by, start.config)
+    check_spec = partial(_check_start, start)
     return run_daemon(
         start.home, partial(start_daemon, start, partial(serve_node, trainer=trainer), check_spec)
     )
+
+
+def _check_start(start: NodeStart, spec: RunSpec) -> None:
+    _check_started_by(start.started_by, start.config, spec)
+    check_data_is_used(start, spec)
 
 
 def _check_started_by(started_by: StartedBy, config: NodeConfig, spec: RunSpec) -> None:
@@ -97,6 +102,7 @@ def _check_started_by(started_by: StartedBy, config: NodeConfig, spec: RunSpec) 
                 "ask its founder for a run with --epsilon",
                 "or, to train without the guarantee, leave out --epsilon and remove epsilon from config.toml",
             ],
+            setting="epsilon",
         )
     if started_by == "program":
         check_custom(spec)

@@ -1,13 +1,13 @@
 """Everything that has been decided about one start of a daemon. ``node/starting/`` makes these decisions."""
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import KW_ONLY, dataclass, field
 from typing import TYPE_CHECKING, Literal
 
 from gossamer.node.home.config import NodeConfig
 from gossamer.node.home.config_file import LoadedConfig
 from gossamer.node.home.folder import Home
-from gossamer.node.runs.run_options import RunOptions
+from gossamer.node.runs.run_options import Option, RunOptions
 from gossamer.p2p.identity.swarm_key import Ticket
 from gossamer.training.spec.run_spec import RunSpec, run_id
 
@@ -45,8 +45,14 @@ class NodeStart:
     dropped: RunOptions = field(default_factory=RunOptions)
     """The options of the home's last start that do not apply to this one."""
     to_remember: RunOptions | None = None
-    """They are stored only once the node is up, so that a failed start changes nothing."""
+    """None if a testnet or a program passes all options each time."""
+    earlier: Mapping[str, Option] = field(default_factory=dict)
+    """The options that were remembered before this start, including those that it overrides."""
     on_up: OnUp | None = None
+
+    def was_given(self, setting: str) -> bool:
+        """Return whether the user has passed the option for ``setting`` to this very command."""
+        return setting in (self.to_remember or RunOptions()).without(*self.inherited.settings).settings
 
     @property
     def spec(self) -> RunSpec | None:

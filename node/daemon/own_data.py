@@ -8,14 +8,16 @@ import structlog
 from gossamer.common.errors import GossamerError
 from gossamer.common.system import shell
 from gossamer.common.system.files import exists
+from gossamer.node.daemon.node_start import NodeStart
 from gossamer.node.downloads.hub_data import HubName, folder_of
 from gossamer.node.home.config import NodeConfig
 from gossamer.node.home.folder import Home
-from gossamer.node.runs.run_options import OPTIONS_FILE
-from gossamer.node.shared_data.location import folder_name
+from gossamer.node.runs.run_options import has_been_up
+from gossamer.node.shared_data.location import folder_name, is_downloaded
 from gossamer.node.shared_data.origins import origin_of
 from gossamer.node.shared_data.provenance import Provenance
 from gossamer.node.shared_data.records import waiting_folder
+from gossamer.node.shared_data.source import names_data_set, unused_data
 from gossamer.training.data.documents import DataError
 from gossamer.training.data.files.text_files import DataFile, find_files
 from gossamer.training.data.parsing.columns import Columns
@@ -34,6 +36,19 @@ log = structlog.get_logger()
 class ProtectedRecords(GossamerError):
     """A run without differential privacy would use records that this home has protected with it."""
 
+    settings = DataError.settings
+
+
+def check_data_is_used(start: NodeStart, spec: RunSpec) -> None:
+    """Raise DataError if the command names data, although the run has no use for any."""
+    shared, path = spec.shared_data, start.config.data_path
+    if not (shared and path and start.was_given("data_path")) or names_data_set(path, shared):
+        return
+    folder = start.home.run_folder(start.run_id)
+    has_anothers = (folder / JOINED_FILE).exists() and is_downloaded(folder, shared)
+    if start.started_by == "join" or shared.name or has_anothers:
+        raise unused_data(path)
+
 
 @dataclass(frozen=True, slots=True)
 class OwnData:
@@ -46,7 +61,7 @@ class OwnData:
         if is_first_join and self.spec.shared_data:
             with self.home.translate_errors():
                 (self._run_folder / JOINED_FILE).touch()
-        if not (self.spec.shared_data and (self._run_folder / OPTIONS_FILE).exists()):  # The copy is fixed.
+        if not (self.spec.shared_data and has_been_up(self.home, run_id(self.spec))):  # The copy is fixed.
             self._name_sensitive_files()
         self.refuse_protected_records()
 

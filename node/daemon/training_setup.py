@@ -52,7 +52,7 @@ from gossamer.node.peers.contact import parse_bootstrap
 from gossamer.node.runs.subspace_files import own_subspace
 from gossamer.node.shared_data.origins import origin_of
 from gossamer.node.shared_data.pairs import obtain_pairs
-from gossamer.node.shared_data.source import DataSource, names_data_set, warn_of_unused_data
+from gossamer.node.shared_data.source import DataSource, names_data_set, warn_of_unused_setting
 from gossamer.node.state.checkpoints import Checkpoints
 from gossamer.node.trainer.building import check_data, data_location, warn_of_unused_gpu
 from gossamer.node.trainer.builtin_handle import BuiltinHandle, MirroredReader
@@ -307,7 +307,7 @@ async def _find_shared_data(context: DaemonContext, base: BaseSource) -> list[Ca
         own = origin_of(context.home, shared) if number else context.config.data_path
         if shared.streamed:  # The trainer downloads what it reads.
             if own and not names_data_set(own, shared):
-                warn_of_unused_data(own, "the run streams its data from the hub")
+                warn_of_unused_setting(own)
             continue
         source = DataSource(
             spec=context.spec,

@@ -121,9 +121,9 @@ def check_weight_files(folder: Path, pretrained: Pretrained) -> None:
 
 
 class SegmentFolder:
-    """A folder of hashed files in ``run_folder``, which must be the root of the disk that ``store`` uses."""
+    """A folder of hashed files in ``run_folder``. They are served by ``store``, if any, whose disk has that root."""
 
-    def __init__(self, run_folder: Path, name: str, store: BlobStore, subject: Subject) -> None:
+    def __init__(self, run_folder: Path, name: str, store: BlobStore | None, subject: Subject) -> None:
         self.path = run_folder / name
         self.subject = subject
         self._store = store
@@ -206,9 +206,14 @@ class SegmentFolder:
     def _finish(self, file: HashedFile) -> None:
         del self._missing[file.name]
         replace(self._part(file), self.path / file.name)
-        self._store.rename_file(f"{self.path.name}/{self._part(file).name}", f"{self.path.name}/{file.name}")
+        if self._store is not None:
+            self._store.rename_file(
+                f"{self.path.name}/{self._part(file).name}", f"{self.path.name}/{file.name}"
+            )
 
     def _serve_from(self, manifests: Mapping[Segment, Manifest], path: Path) -> None:
+        if self._store is None:
+            return
         for segment, manifest in manifests.items():
             self._store.add_file_backed(manifest, f"{self.path.name}/{path.name}", segment.start)
 

@@ -58,6 +58,8 @@ log = structlog.get_logger()
 class HubDataError(GossamerError):
     """A data set cannot be found or downloaded."""
 
+    settings = ("data_path", "columns")
+
 
 class HubName(NamedTuple):
     repository: str

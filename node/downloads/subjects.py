@@ -27,4 +27,4 @@ class Subject:
 MODEL = Subject("model", "base model", "--base", BaseError)
 SUBSPACE = Subject("subspace", "subspace", "", BaseError)
 PAIRS = Subject("pairs", "sentence pairs", "", DataError)
-DATA = Subject("data", "shared data", "--data", DataError)
+DATA = Subject("data", "shared data", "gossamer run --data", DataError)

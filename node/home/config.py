@@ -306,6 +306,13 @@ class NodeConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
             " user's and an assistant's turn if the model has a chat template."
         ),
     ] = False
+    share_whole_files: Annotated[
+        bool,
+        _about(
+            "Send newcomers the data of a run from before version 0.7.0. Such a run shares whole files, with their"
+            " ignored columns and any secrets, so this is its founder's decision."
+        ),
+    ] = False
     base_path: Annotated[
         Path | None,
         _about(

@@ -15,7 +15,7 @@ from gossamer.training.models import huggingface
 from gossamer.training.models.definition.host_tables import restore_weight
 from gossamer.training.models.definition.pretrained_config import PretrainedError, unusable
 from gossamer.training.models.loading.adapter_folder import ADAPTER_CONFIG, ADAPTER_WEIGHTS, AdapterFolder
-from gossamer.training.models.pretrained import Pretrained
+from gossamer.training.models.pretrained import Pretrained, check_reachable
 from gossamer.training.models.streaming.loading import FrozenBase, load_frozen
 from gossamer.training.tokens.text_tokens import pretraining_tokens
 
@@ -57,6 +57,7 @@ def check_has_adapters(models: list[NamedModel]) -> None:
 
 def _locate(name: str) -> Path:
     path = Path(name).expanduser()
+    check_reachable(path)
     if path.is_dir():
         return path
     if path.suffix == ".gguf":

@@ -8,7 +8,6 @@ import contextlib
 from collections.abc import Callable
 
 import msgspec
-import structlog
 import trio
 
 from gossamer.common.errors import GossamerError
@@ -21,17 +20,17 @@ from gossamer.p2p.transport import PeerId
 
 BY_OPERATOR = "blocked by this node's operator"
 
-log = structlog.get_logger()
-
 
 class _Stored(msgspec.Struct, frozen=True):
     reasons: dict[PeerId, str]
 
 
+FILE = StoredFile("blocked.json", _Stored, HASHED_JSON)
+
+
 class BlockList:
     def __init__(self, disk: Disk, reputation: PeerReputation) -> None:
         self._disk = disk
-        self._file = StoredFile("blocked.json", _Stored, HASHED_JSON)
         self._reputation = reputation
         self._saved: dict[PeerId, str] = {}
         self._saving = trio.Lock()
@@ -39,17 +38,10 @@ class BlockList:
         """Puts a changed list into effect. A robust run replaces it."""
 
     async def load(self) -> None:
-        try:
-            self._saved = (await self._file.read(self._disk)).reasons
-        except FileNotFoundError:
+        """Raises OSError if the file is damaged."""
+        if (stored := await FILE.read_or(self._disk, None)) is None:
             return
-        except OSError as error:
-            log.warning(
-                "the list of blocked peers is damaged, so no peer is blocked",
-                why=str(error),
-                fix="block them again: gossamer peers block PEER",
-            )
-            return
+        self._saved = stored.reasons
         self._reputation.block_list.update(self._saved)
         self.apply()
 
@@ -84,7 +76,7 @@ class BlockList:
         async with self._saving:
             reasons = dict(self._reputation.block_list)
             try:
-                await self._file.write(self._disk, _Stored(reasons))
+                await FILE.write(self._disk, _Stored(reasons))
             except OSError as error:
                 raise GossamerError(
                     f"the change applies only until the node stops, because it was not saved: {error.strerror}",

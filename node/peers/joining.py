@@ -276,7 +276,9 @@ class SpecFetcher:
 def _unreachable(infos: Sequence[PeerInfo], failures: Sequence[str]) -> PeerUnreachable:
     """Return the error for the case that no address accepted a connection, with the most likely cause."""
     addresses = [address for info in infos for address in info.addresses]
-    ask = "ask the inviter to check that the node is running and reachable, with: gossamer invite"
+    ask = (
+        "ask the inviter, or any other member whose node is running, for a new invite; there: gossamer invite"
+    )
     match widest_scope(addresses):
         case "this-machine":
             cause = "all addresses are loopback addresses, which work only on the inviter's machine"

@@ -38,7 +38,7 @@ from gossamer.training.inner.trainer import unused_gpu
 from gossamer.training.inner.workload import Workload, workload_of
 from gossamer.training.models.description import trained_context
 from gossamer.training.models.new_model_check import check_new_model
-from gossamer.training.models.pretrained import Pretrained
+from gossamer.training.models.pretrained import Pretrained, check_reachable
 from gossamer.training.spec import defaults
 from gossamer.training.spec.models import PARAMETERS_MAX, HuggingFaceSpec, LoraSpec
 from gossamer.training.spec.pretraining import Pretraining, pretraining_context
@@ -93,6 +93,7 @@ def inspect_requested_model(request: RunRequest, config: NodeConfig) -> ModelInf
     """Raise GossamerError if the model cannot be trained as requested. No weights are downloaded."""
     assert request.model is not None
     folder = Path(request.model).expanduser()
+    check_reachable(folder)
     is_path = folder.is_dir() or folder.is_absolute() or request.model.startswith(".")
     model = trio.run(
         partial(inspect_model, from_scratch=request.from_scratch, size=request.size),

@@ -51,6 +51,7 @@ def check_standby(spec: RunSpec, *, trains: bool, hours: Hours | None) -> None:
             "--no-train is not available in one-byte mode without adapters",
             why="that mode has no merges to keep, and every member needs the model to apply the probes",
             fix=["pass --train", "or only introduce its members: gossamer join 'INVITE' --bootstrap-only"],
+            setting="train",
         )
     if hours and trains:
         try:
@@ -60,6 +61,7 @@ def check_standby(spec: RunSpec, *, trains: bool, hours: Hours | None) -> None:
                 f"--hours is not available, because {error.what}",
                 why=error.why,
                 fix=["pass --hours always", "or remove hours from config.toml"],
+                setting="hours",
             ) from error
 
 
@@ -112,7 +114,7 @@ class Pause:
             self._set(self._request if self._request.paused else PauseRequest())
 
     async def load(self) -> None:
-        if stored := await FILE.load(self._runtime.disk, warning="the stored pause is damaged, ignoring it"):
+        if stored := await FILE.read_or(self._runtime.disk, None):
             self._request = self._saved = stored
         self._update()
 

@@ -5,14 +5,18 @@ remembered option, and any other setting.
 """
 
 import contextlib
+import json
 import os
+import re
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
 import msgspec
 
+from gossamer.common.private_file import write_atomically
 from gossamer.common.system import shell
+from gossamer.common.system.access import create_private_folder
 from gossamer.node.downloads.hub_data import HubName
 from gossamer.node.home.config import ConfigError, NodeConfig
 from gossamer.node.home.config_file import LoadedConfig, load_config
@@ -23,23 +27,27 @@ OPTIONS_FILE = "options.json"
 FILE_BYTES_MAX = 1 << 20
 REMEMBERED = (
     *("data_path", "columns", "part", "device", "threads", "forward_only", "display_name", "train", "hours"),
-    *("listen", "public", "relays", "allow", "lan", "dht", "metrics_listen", "epsilon"),
+    *("listen", "public", "relays", "allow", "lan", "dht", "metrics_listen", "epsilon", "share_whole_files"),
 )
 """``base_path`` and ``wait_for`` matter only until a run has begun."""
 
+_SURROGATE = re.compile("[\ud800-\udfff]")
 
-class Option(msgspec.Struct, frozen=True):
+
+class Option(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     value: Any
     configured: Any
     """The setting that the option overrode, or None if it was not set."""
 
 
-class RunOptions(msgspec.Struct, frozen=True, kw_only=True):
+class RunOptions(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     settings: dict[str, Option] = {}
     public_bootstrap: list[str] = []
     """The peers that replaced the public network's default bootstrap peers."""
     spec_file: str = ""
     """The hash of the spec as its file has it. The run id is known only once the base model has been hashed."""
+    has_been_up: bool = True
+    """False until the run's model and data have loaded for the first time."""
 
     def without(self, *keys: str) -> RunOptions:
         settings = {key: option for key, option in self.settings.items() if key not in keys}
@@ -48,6 +56,19 @@ class RunOptions(msgspec.Struct, frozen=True, kw_only=True):
     def for_spec(self, spec: RunSpec) -> RunOptions:
         """Members divide shared data among themselves, so it has no ``--part``."""
         return self.without("part") if spec.shared_data else self
+
+    def lasting_in(self, spec: RunSpec) -> RunOptions:
+        """A run with shared data needs a member's files only until it has its own copy."""
+        return self.without("data_path", "columns") if spec.shared_data else self
+
+    @property
+    def unstorable(self) -> list[str]:
+        """The settings with bytes that are not UTF-8, which the name of a folder may have."""
+        return [
+            key
+            for key, option in self.settings.items()
+            if _SURROGATE.search(json.dumps([option.value, option.configured], ensure_ascii=False))
+        ]
 
     def as_flags(self) -> str:
         words = [word for key, option in self.settings.items() for word in _flag(key, option.value)]
@@ -65,8 +86,9 @@ def read_options(home: Home, run: bytes | None) -> RunOptions:
     try:
         with home.translate_errors(), file.open("rb") as stream:
             options = msgspec.json.decode(stream.read(FILE_BYTES_MAX), type=RunOptions)
-        known = {key: option for key, option in options.settings.items() if key in REMEMBERED}
-        load_config(Path(os.devnull), {}, {key: option.value for key, option in known.items()})
+        if unknown := options.settings.keys() - REMEMBERED:
+            raise ConfigError(f"it has the unknown option {min(unknown)!r}")
+        load_config(Path(os.devnull), {}, {key: option.value for key, option in options.settings.items()})
     except FileNotFoundError:
         return RunOptions()
     except (OSError, ValueError, RecursionError, msgspec.MsgspecError, ConfigError) as error:
@@ -75,7 +97,18 @@ def read_options(home: Home, run: bytes | None) -> RunOptions:
             why="it holds the options that this run was last started with",
             fix=f"remove it, and pass the options again: {shell.remove_file(file)}",
         ) from error
-    return msgspec.structs.replace(options, settings=known)
+    return options
+
+
+def write_options(home: Home, run: bytes, options: RunOptions) -> None:
+    """Raises OSError."""
+    create_private_folder(folder := home.run_folder(run))
+    write_atomically(folder / OPTIONS_FILE, options.to_bytes())
+
+
+def has_been_up(home: Home, run: bytes) -> bool:
+    """Raises ConfigError."""
+    return (home.run_folder(run) / OPTIONS_FILE).exists() and read_options(home, run).has_been_up
 
 
 def options_in_force(
@@ -101,7 +134,7 @@ def member_options(home: Home, run: bytes | None) -> RunOptions:
 
 
 def _options_apart_from_data(home: Home, run: bytes | None) -> RunOptions:
-    options = read_options(home, run).without("data_path", "columns")
+    options = read_options(home, run).without("data_path", "columns", "share_whole_files")
     with contextlib.suppress(ConfigError):  # The node reports broken settings when it starts.
         in_force = options_in_force(options.settings, load_config(home.config_file, os.environ), {})
         return msgspec.structs.replace(options, settings=in_force)

@@ -8,7 +8,7 @@ import shutil
 import tempfile
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack, closing, contextmanager
+from contextlib import ExitStack, closing, contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, BinaryIO, cast
@@ -17,6 +17,7 @@ import structlog
 
 from gossamer.common.errors import DiskFull
 from gossamer.common.formatting import format_bytes
+from gossamer.common.system import locks
 from gossamer.common.system.access import create_private_folder
 from gossamer.common.system.files import replace
 from gossamer.gossip.blobs.manifests import Blob
@@ -36,6 +37,7 @@ if TYPE_CHECKING:
     from gossamer.training.models.pretrained import Pretrained
 
 LISTING_FILE = "listing"
+SCRATCH = "tmp"
 PREPARING = "preparing the records to share"
 
 log = structlog.get_logger()
@@ -153,14 +155,14 @@ def discard_waiting(runs_folder: Path, shared: SharedDataSpec) -> None:
 
 @contextmanager
 def _scratch_folder(parent: Path) -> Iterator[Path]:
-    """Also delete the oldest records of runs that never started. They can be written again."""
     try:
         for folder in (parent.parents[1], parent.parent, parent):
             create_private_folder(folder)
-        earlier = sorted(filter(Path.is_dir, parent.iterdir()), key=lambda each: -each.stat().st_mtime_ns)
-        for folder in earlier[SOURCES_MAX - 1 :]:
-            shutil.rmtree(folder, ignore_errors=True)
-        with tempfile.TemporaryDirectory(dir=parent, ignore_cleanup_errors=True) as scratch:
+        _delete_leftovers(parent)
+        with (
+            tempfile.TemporaryDirectory(prefix=SCRATCH, dir=parent, ignore_cleanup_errors=True) as scratch,
+            locks.holding(Path(scratch)),
+        ):
             create_private_folder(folder := Path(scratch, "records"))
             yield folder
     except OSError as error:
@@ -172,6 +174,16 @@ def _scratch_folder(parent: Path) -> Iterator[Path]:
             why="the records that the run shares are stored there",
             fix="choose another folder: --home PATH",
         ) from error
+
+
+def _delete_leftovers(parent: Path) -> None:
+    """Delete what killed commands have left, and the oldest records of runs that never started."""
+    folders = sorted(filter(Path.is_dir, parent.iterdir()), key=lambda each: -each.stat().st_mtime_ns)
+    for folder in [each for each in folders if not each.name.startswith(SCRATCH)][SOURCES_MAX - 1 :]:
+        shutil.rmtree(folder, ignore_errors=True)
+    for folder in parent.glob(f"{SCRATCH}*/"):
+        with suppress(OSError), locks.holding(folder):  # Another command may be writing it.
+            shutil.rmtree(folder, ignore_errors=True)
 
 
 def check_shareable(size: int) -> None:

@@ -59,6 +59,8 @@ from gossamer.training.spec.sections import TextDataSpec
 from gossamer.training.spec.shared_data import MixedSourceSpec, SharedDataSpec
 from gossamer.training.tokens.run_rules import with_source_rules
 
+_GO_ON = "gossamer run --share-whole-files"
+
 log = structlog.get_logger()
 
 
@@ -66,10 +68,19 @@ def names_data_set(path: Path, shared: SharedDataSpec) -> bool:
     return (name := HubName.of(path)) is not None and name.repository == shared.name
 
 
-def warn_of_unused_data(path: Path, why: str) -> None:
-    log.warning(
-        "this run brings its own data, so yours is neither trained on nor sent", data=str(path), why=why
+def unused_data(path: Path) -> DataError:
+    return DataError(
+        f"this run brings its own data, so it cannot train on {printable_name(path)}",
+        why="all of its members train on the records that its founder has shared",
+        fix=[
+            "leave out --data",
+            "or, to train on your own data, ask its founder for a run without --share-data",
+        ],
     )
+
+
+def warn_of_unused_setting(path: Path) -> None:
+    log.warning("this run brings its own data, so yours is neither trained on nor sent", data=str(path))
 
 
 @dataclass(kw_only=True)
@@ -101,7 +112,8 @@ class DataSource:
             data = await self.store.get(ref)
         listing = None if data is None else Listing.from_bytes(data, self.shared)
         # A node that only restarts its trainer is serving the files already.
-        if not (listing and self.store.holds(segments_of(listing.local_files[0])[0].ref)):
+        is_served = listing and self.store.holds(segments_of(listing.local_files[0])[0].ref)
+        if not (is_served or (listing and self._withholds(listing))):
             await in_thread(self._check_unchanged, listing)
         if listing is None:
             listing = Listing.from_bytes(data := await self._obtain_listing(), self.shared)
@@ -110,7 +122,10 @@ class DataSource:
 
     async def download(self, listing: Listing) -> None:
         """Complete and verify the run's folder, and serve its files."""
-        folder = SegmentFolder(self.run_folder, folder_name(self.shared), self.store, DATA)
+        store = None if self._withholds(listing) else self.store
+        folder = SegmentFolder(self.run_folder, folder_name(self.shared), store, DATA)
+        if store is None and not self.shared.name:
+            self._explain_withholding()
         source = None
         if self.shared.name and self.shared.revision and listing.hub_paths:
             source = HubSource(self.shared.name, self.shared.revision, dataset_paths=listing.hub_paths)
@@ -125,8 +140,29 @@ class DataSource:
         for number, file in lacking.items():
             await folder.resume(file, copy_of=own.get(number) if own else None)
         folder.check_free_space()
-        with self.downloading():
-            await SegmentFetch(folder, self.providers, source).run()
+        try:
+            with self.downloading():
+                await SegmentFetch(folder, self.providers, source).run()
+        except DataError as error:
+            if listing.has_whole_files:
+                error.fixes.append(f"or ask its founder to send the run's whole files; there: {_GO_ON}")
+            raise
+
+    def _withholds(self, listing: Listing) -> bool:
+        """Whole files hold more than the run trains on, so no member passes them on unless it is told to."""
+        return listing.has_whole_files and not self.config.share_whole_files
+
+    def _explain_withholding(self) -> None:
+        event = (
+            "this run's data is whole files, with ignored columns and any secrets, so newcomers do not get it"
+        )
+        if not self._is_founder:
+            log.info(event)
+            return
+        records = "gossamer train continue more.toml --data PATH --share-data"
+        log.warning(
+            event, fix=f"to share only records, stop, and then: {records}    or send the files: {_GO_ON}"
+        )
 
     async def _link(
         self, folder: SegmentFolder, listing: Listing, files: dict[int, SegmentedFile]
@@ -175,7 +211,7 @@ class DataSource:
         known = Provenance.of(self._runs_folder, shared)
         if self.path and (shared.name or not (known or self._may_read(path))):
             if not names_data_set(self.path, shared):
-                warn_of_unused_data(self.path, "the run's data comes from elsewhere")
+                warn_of_unused_setting(self.path)
             path = None
         if not (shared.name or known or path):
             return False
@@ -193,10 +229,9 @@ class DataSource:
         except GossamerError as error:
             if shared.name and not self.providers.has_peers and not isinstance(error, OtherRecords):
                 raise
-            if shared.name:
-                log.info("the hub does not provide the run's data", why=error.what)
-            elif path:
-                warn_of_unused_data(path, error.what)
+            if not shared.name and self._named_path and self.providers.has_peers:
+                raise unused_data(self._named_path) from error
+            log.info("the run's records cannot be made here", why=error.what)
             return False
         return True
 
@@ -234,9 +269,8 @@ class DataSource:
             raise self._changed(changed)
 
     def _changed_whole_files(self, listing: Listing) -> Path | None:
-        """Only a node that was started from a spec, and not from an invite, can be the founder's."""
         path = self._own_path if self._is_mixed else self._named_path
-        if path and read_options(Home.at(self._runs_folder.parent), run_id(self.spec)).spec_file:
+        if path and self._is_founder:
             found = find_listed(listing.contents, path)
             return path if found is not None and len(found) < len(listing.files) else None
         return None
@@ -288,6 +322,11 @@ class DataSource:
     @property
     def _runs_folder(self) -> Path:
         return self.run_folder.parent
+
+    @property
+    def _is_founder(self) -> bool:
+        """Only a node that was started from a spec, and not from an invite, can be the founder's."""
+        return bool(read_options(Home.at(self._runs_folder.parent), run_id(self.spec)).spec_file)
 
     @property
     def _is_mixed(self) -> bool:

@@ -54,7 +54,8 @@ def _check_may_succeed(home: Home, run: StoredRun) -> None:
         )
     if trio.run(_other_members, run, Identity.load(home.identity_file).peer):
         joining = "ask the member that continues it for an invite: gossamer join 'INVITE'"
-        joining = f"{joining} {read_options(home, run.id).without('public').as_flags()}".strip()
+        options = read_options(home, run.id).lasting_in(run.spec).without("public")
+        joining = f"{joining} {options.as_flags()}".strip()
         raise _closed(
             run,
             "one of its members must continue it and invite the others, or each would train apart",

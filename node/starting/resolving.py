@@ -98,6 +98,7 @@ def resolve_start(home: Home, target: Target, request: StartRequest) -> NodeStar
         inherited=RunOptions(settings=kept, public_bootstrap=inherited_entry),
         dropped=_dropped_options(home, target, request, config).without(*settings),
         to_remember=None if request.is_supervised else options,
+        earlier=remembered.settings,
     )
 
 
@@ -108,7 +109,9 @@ def _remembered_options(home: Home, target: Target, request: StartRequest) -> Ru
         options = read_options(home, target.run)
     else:
         options = read_options(home, target.earlier)
-        if options == RunOptions() and (past := continued_run(home, target.spec)):  # It has never been up.
+        if options == RunOptions() and (
+            past := continued_run(home, target.spec)
+        ):  # It has never been started.
             options = member_options(home, past.id).for_spec(target.spec)
     return options.without("public") if request.private else options
 

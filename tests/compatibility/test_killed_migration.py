@@ -2,7 +2,6 @@
 
 import itertools
 import shutil
-import subprocess
 import sys
 from pathlib import Path
 
@@ -35,13 +34,7 @@ def test_every_write_can_be_the_last(unpack, release, name, command):
     home = Home.at(Path("home"))
     closed, before = home.last_run(), stored_runs(home)
     shutil.copytree("home", "stored")
-    arguments = [sys.executable, "-P", killing.__file__, *command.split(), "--home", "home"]
-    with subprocess.Popen(arguments, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as driver:
-
-        def run_until(write):
-            print(write, file=driver.stdin, flush=True)
-            return int(driver.stdout.readline())
-
+    with killing.killable("home/runs", *command.split(), "--home", "home") as run_until:
         assert run_until(killing.NEVER) == 0
         whole = stored_runs(home)
         assert (len(whole), whole[closed]) == (2, before[closed])

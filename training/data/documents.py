@@ -18,6 +18,8 @@ DECODE_TOKENS = (
 class DataError(GossamerError):
     """The training data are missing, unreadable or do not match the run spec."""
 
+    settings: tuple[str, ...] = ("data_path", "columns", "part")
+
 
 class RefusedDocument(DataError):
     """The model's chat template rejected a document."""

@@ -14,6 +14,8 @@ DEVICES_MAX = 64
 class DeviceError(GossamerError):
     """The requested device is missing or unusable on this machine."""
 
+    settings = ("device",)
+
 
 def resolve_device(name: str) -> torch.device:
     """Resolve ``auto``, ``cpu``, ``cuda``, ``cuda:N`` or ``mps`` to a device. Raises DeviceError.

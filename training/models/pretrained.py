@@ -9,6 +9,7 @@ Attachments (``training.models.attachments``) are in the blob only if the run sp
 """
 
 import json
+import os
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 from pathlib import Path
@@ -21,6 +22,8 @@ from torch import Tensor, nn
 
 from gossamer.common import cbor
 from gossamer.common.errors import MalformedMessage
+from gossamer.common.system import shell
+from gossamer.common.system.files import exists
 from gossamer.common.system.names import are_distinct, is_portable_name
 from gossamer.training.models import huggingface
 from gossamer.training.models.definition.attachments import check_attachments, read_attachments
@@ -119,6 +122,7 @@ class Pretrained:
 
         Adapters get the config of ``base``, by default the model that they name, and its tokenizer if they have none.
         """
+        check_reachable(directory)
         if not directory.is_dir():
             raise PretrainedError(
                 f"{directory} is not a directory",
@@ -419,3 +423,18 @@ def _starting_with(tokenizer: str, token: str, number: int) -> str:
     }
     fields["post_processor"] = {"type": "Sequence", "processors": [*kept, template]} if kept else template
     return json.dumps(fields, ensure_ascii=False, separators=(",", ":"))
+
+
+def check_reachable(path: Path) -> None:
+    """Raise PretrainedError if it is unknown what ``path`` is, which ``is_dir`` would take for a missing folder."""
+    try:
+        exists(path)
+    except OSError as error:
+        # In another user's working directory, the name of a model on the hub gives this error too.
+        if not isinstance(error, PermissionError) or not (path.is_absolute() or os.access(".", os.X_OK)):
+            return
+        raise PretrainedError(
+            f"cannot read {path}: {error.strerror}",
+            why="it may be the folder of a model",
+            fix=f"check the owner and permissions of the folders above it: {shell.permissions(path.parent)}",
+        ) from error

@@ -107,18 +107,13 @@ def _move_in(folder: Path, is_outdated: Callable[[str], bool]) -> None:
 
 @contextlib.contextmanager
 def _locked(path: Path, out: Path) -> Iterator[None]:
-    descriptor = locks.open_to_lock(path)
-    try:
+    with contextlib.ExitStack() as stack:
         try:
-            locks.try_lock(descriptor)
+            stack.enter_context(locks.holding(path))
         except BlockingIOError as error:
             raise GossamerError(
                 f"another export is writing {out}",
                 why="a node finishes an export even if the command that requested it was interrupted",
                 fix=["wait until it is complete", "or choose another path: gossamer export --out PATH"],
             ) from error
-        except OSError:
-            pass  # Some network file systems have no locks.
         yield
-    finally:
-        os.close(descriptor)

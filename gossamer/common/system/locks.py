@@ -4,10 +4,12 @@ On Linux and macOS they are flocks. Windows' locks also block reads and writes, 
 cover one byte far beyond the end of the file.
 """
 
+import contextlib
 import errno
 import os
 import sys
 import time
+from collections.abc import Iterator
 from pathlib import Path
 
 from gossamer.common.system.files import SELF_DELETING, open_descriptor
@@ -89,3 +91,19 @@ else:
         """Return a descriptor whose lock stands for a folder, or for a file that is about to be written and renamed."""
         is_folder = path.is_dir()
         return open_descriptor(path, os.O_RDONLY if is_folder else os.O_WRONLY | os.O_CREAT | os.O_NOFOLLOW)
+
+
+@contextlib.contextmanager
+def holding(path: Path) -> Iterator[None]:
+    """Lock ``path`` as ``open_to_lock`` does, if its drive has locks. Raises BlockingIOError if it is locked."""
+    descriptor = open_to_lock(path)
+    try:
+        try:
+            try_lock(descriptor)
+        except BlockingIOError:
+            raise
+        except OSError:
+            pass
+        yield
+    finally:
+        os.close(descriptor)

@@ -51,12 +51,9 @@ class BudgetKeeper:
         self._warned: set[str] = set()
 
     async def load(self) -> None:
+        """Raises OSError if a file is damaged."""
         self.count = TrafficCount(
-            await TODAY.load(self._disk, warning="cannot read today's traffic count; starting from zero"),
-            await EARLIER.load(
-                self._disk, warning="cannot read this month's traffic count; starting from zero"
-            )
-            or (),
+            await TODAY.read_or(self._disk, None), await EARLIER.read_or(self._disk, ())
         )
         self._saved_earlier = self.count.earlier
 

@@ -7,12 +7,11 @@ import pytest
 import trio
 
 from gossamer.cli.commands import launch
-from gossamer.common.errors import GossamerError
-from gossamer.node.daemon.lifecycle import complete_start
 from gossamer.node.home.config import NodeConfig
 from gossamer.node.home.disk import LocalDisk
 from gossamer.node.home.folder import SPEC_FILE
 from gossamer.node.runs.past_runs import past_run
+from gossamer.training.devices.selection import DeviceError
 from gossamer.training.spec.run_spec import RunSpec, canonical_bytes, run_id
 
 INVITE = "gossamer:join/1/printed"
@@ -41,16 +40,15 @@ def record_starts(monkeypatch: pytest.MonkeyPatch) -> list[Start]:
         trio.run(disk.write_atomic, SPEC_FILE, canonical_bytes(spec))
         home.remember_run(run_id(spec))
         if config.device == "broken":
-            raise GossamerError("no such device")
+            raise DeviceError("no such device")
         starts.append(Start(spec, config, start.public_bootstrap, home.swarm_key_file(run_id(spec)).exists()))
         context = SimpleNamespace(
             start=start,
             spec=spec,
-            disk=disk,
             addresses=SimpleNamespace(pending=set()),
             startup=SimpleNamespace(handlers={"invite": invite}),
         )
-        trio.run(complete_start, context)
+        trio.run(start.on_up, context)
 
     monkeypatch.setattr(launch, "serve", serve)
     return starts

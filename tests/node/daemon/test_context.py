@@ -9,11 +9,15 @@ import trio
 import trio.testing
 
 from gossamer.common.errors import AddressError
+from gossamer.gossip.reputation import PeerReputation
 from gossamer.node.daemon.context import _stored_spec, open_daemon_context
 from gossamer.node.daemon.lifecycle import handle_stop_signals
 from gossamer.node.daemon.node_start import NodeStart
-from gossamer.node.home.config import NodeConfig
+from gossamer.node.home.config import ConfigError, NodeConfig
+from gossamer.node.home.creation import prepare_home
+from gossamer.node.home.disk import LocalDisk
 from gossamer.node.home.folder import SPEC_FILE, Home
+from gossamer.node.peers.block_list import BlockList
 from gossamer.p2p.identity.keys import Identity
 from gossamer.p2p.libp2p.relay.client import circuit_address
 from gossamer.training.spec.run_spec import canonical_bytes, parse_run_spec, run_id
@@ -77,3 +81,22 @@ async def test_undialable_relay_address_is_rejected_at_startup(
     with pytest.raises(AddressError, match=re.escape(address)):
         async with open_daemon_context(NodeStart(home, config, spec)):
             pass
+
+
+@pytest.mark.parametrize(
+    "name", ["blocked.json", "pause.json", "../../day_traffic.json", "../../earlier_traffic.json"]
+)
+async def test_a_damaged_limit_stops_the_start_before_any_connection(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, name: str
+) -> None:
+    monkeypatch.setattr("gossamer.node.daemon.context.open_libp2p", lambda *_, **__: pytest.fail("too late"))
+    prepare_home(home := Home.at(tmp_path))
+    start = NodeStart(home, NodeConfig(), parse_run_spec('name = "limited"'))
+    disk, reputation = LocalDisk(folder := home.run_folder(start.run_id)), PeerReputation()
+    await BlockList(disk, reputation).block(Identity.generate().peer)
+    file = (folder / name).resolve()
+    file.write_bytes(file.read_bytes().replace(b"operator", b"operatoR") if file.exists() else b"{")
+    with pytest.raises(ConfigError, match=re.escape(str(file))) as refused:
+        async with open_daemon_context(start):
+            pass
+    assert str(file) in refused.value.fix

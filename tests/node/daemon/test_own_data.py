@@ -1,5 +1,6 @@
 """What a node checks in its member's files before it trains on them or shares them."""
 
+import contextlib
 import shutil
 from functools import partial
 from pathlib import Path
@@ -9,20 +10,24 @@ import pytest
 import trio
 from msgspec.structs import replace
 
-from gossamer.node.daemon.own_data import OwnData, ProtectedRecords
+from gossamer.node.daemon.node_start import NodeStart, StartedBy
+from gossamer.node.daemon.own_data import OwnData, ProtectedRecords, check_data_is_used
 from gossamer.node.home.config import NodeConfig
 from gossamer.node.home.creation import prepare_home
 from gossamer.node.home.folder import Home
+from gossamer.node.runs.run_options import Option, RunOptions
 from gossamer.node.shared_data.location import folder_name
 from gossamer.node.shared_data.origins import remember_origins
 from gossamer.node.shared_data.provenance import Originals, Provenance
 from gossamer.node.shared_data.records import waiting_folder
+from gossamer.training.data.documents import DataError
 from gossamer.training.data.loading.location import DataLocation
 from gossamer.training.data.record_keys import key_of
 from gossamer.training.privacy.ledger import Ledger
 from gossamer.training.spec.run_spec import RECIPE, RunSpec, parse_run_spec, run_id
 from gossamer.training.spec.shared_data import MixedSourceSpec, SharedDataSpec
 from tests.node.daemon.in_process import daemon_main
+from tests.node.shared_data.members import write
 from tests.training.private_runs import RECORDS, SPEC, charge, write_records
 
 TEXT = parse_run_spec('name = "plain"\ndata.source = "text"\n')
@@ -112,3 +117,24 @@ def test_secrets_are_named_in_a_warning(tmp_path, mine, log_entries):
     (mine / "prod.env").write_text("PASSWORD=made-up\n")
     check(home, TEXT, mine)
     assert [each["log_level"] for each in log_entries if "prod.env" in each["event"]] == ["warning"]
+
+
+@pytest.mark.parametrize(
+    ("started_by", "is_option", "has_joined", "is_refused"),
+    [
+        ("join", True, False, True),
+        ("run", True, True, True),
+        ("run", True, False, False),
+        ("join", False, True, False),
+    ],
+)
+def test_data_that_a_shared_run_would_ignore_is_refused(
+    home: Home, mine: Path, started_by: StartedBy, is_option: bool, has_joined: bool, is_refused: bool
+) -> None:
+    options = RunOptions(settings={"data_path": Option(str(mine), None)} if is_option else {})
+    start = NodeStart(home, NodeConfig(data_path=mine), SHARED, started_by=started_by, to_remember=options)
+    if has_joined:
+        check(home, SHARED, None, joins=True)
+        write(home.run_folder(run_id(SHARED)), {"data/train-00000.records": "a"})
+    with pytest.raises(DataError, match="brings its own data") if is_refused else contextlib.nullcontext():
+        check_data_is_used(start, SHARED)

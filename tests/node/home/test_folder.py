@@ -10,6 +10,8 @@ from pathlib import Path
 import pytest
 
 from gossamer.common.errors import DiskFull, GossamerError
+from gossamer.common.system import access
+from gossamer.node.home.creation import prepare_home
 from gossamer.node.home.folder import SOCKET_PATH_BYTES_MAX, AlreadyRunning, Home, HomeError, fix_for
 
 
@@ -203,3 +205,15 @@ def test_the_last_run_is_remembered(tmp_path: Path) -> None:
     assert home.remembered_run() == bytes(range(32))
     (home.runs_folder / "current").write_text("torn")
     assert home.remembered_run() is None
+
+
+def test_a_drive_without_permissions_is_named_as_the_cause(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    prepare_home(moved := Home.at(tmp_path / "moved"))
+    monkeypatch.setattr(access, "other_readers", lambda _: "mode 0777")
+    for home in (new := Home.at(tmp_path / "new"), moved):
+        with pytest.raises(GossamerError, match="cannot hold a home") as refused:
+            prepare_home(home)
+        assert ("--home PATH" in refused.value.fix, "chmod" in refused.value.fix) == (True, False)
+    assert not [file for file in new.data_folder.rglob("*") if file.is_file()]

@@ -118,10 +118,11 @@ async def test_a_failed_start_is_repeated_but_a_finished_run_stays_paused(autoju
     assert await machine.at(47, survives_restart=False) == ("request", None)
 
 
-async def test_a_damaged_file_leaves_the_hours_in_force(autojump_clock, nursery):
+async def test_a_damaged_file_does_not_end_a_pause(autojump_clock, nursery):
     machine = Machine(nursery)
     await machine.runtime.disk.write_atomic(FILE.path, b'{"paused": tr')
-    assert [await machine.at(hour) for hour in (12, 23)] == [("hours", 10), None]
+    with pytest.raises(OSError, match="truncated"):
+        await machine.at(12)
 
 
 @pytest.mark.parametrize(

@@ -8,6 +8,7 @@ import pytest
 import trio
 from blake3 import blake3
 
+from gossamer.cli.views.advice import CommandTarget
 from gossamer.common.background import open_service_nursery
 from gossamer.common.errors import PeerUnreachable
 from gossamer.common.limits import Limits
@@ -69,6 +70,8 @@ async def test_unreachable_addresses_cost_one_timeout_and_are_explained(
     with pytest.raises(PeerUnreachable) as raised:
         await fetcher.fetch_spec([f"{each}/p2p/{inviter}" for each in addresses], None, dht=True)
     assert cause in raised.value.what
+    assert "any other member" in raised.value.fix
+    assert "--home" not in CommandTarget(home="mine").adapt(raised.value.fix)
     assert network.attempts == [PeerInfo(inviter, tuple(addresses))]
     assert max(b - a for a, b in itertools.pairwise([*logged_s, trio.current_time()])) <= 5
 

@@ -35,7 +35,7 @@ class Member:
         self.spec, self.run_folder = spec, home / "runs" / run
         self.store = BlobStore(LocalDisk(self.run_folder), quota_bytes=1 << 20)
 
-    async def obtain(self, providers, path=None, columns=(), configured=None):
+    async def obtain(self, providers, path=None, columns=(), configured=None, **settings):
         await self.store.load()
         source = DataSource(
             spec=self.spec,
@@ -44,7 +44,7 @@ class Member:
             run_folder=self.run_folder,
             store=self.store,
             providers=providers,
-            config=NodeConfig(data_path=path, columns=columns),
+            config=NodeConfig(data_path=path, columns=columns, **settings),
             configured=configured and LoadedConfig(configured, {}),
         )
         await source.download(await source.listing())

@@ -106,7 +106,7 @@ async def test_settings_for_other_runs_and_a_friends_data_stop_nothing(autojump_
     async with network() as (sim, holders), serving(sim, ONE, founder):
         for text in (TABLE, TABLE + "Who?,Me.,,\n"):
             friend = Member(tmp_path / "friend", founder.spec)
-            await friend.obtain(holders(ONE), write(other, {"a.csv": text}))
+            await friend.obtain(holders(ONE), write(other, {"a.csv": text}), (), NodeConfig(data_path=other))
             assert friend.files() == founder.files()
 
 
@@ -118,10 +118,9 @@ async def test_a_trainer_that_restarts_does_not_end_a_running_node(autojump_cloc
     assert founder.store.holds(listing_ref(founder.spec.shared_data))
 
 
-@pytest.mark.parametrize("is_founder", [True, False])
-async def test_a_run_of_whole_files_resumes_unless_its_founder_has_edited_them(
-    autojump_clock, tmp_path, data, is_founder
-):
+@pytest.fixture
+def whole(tmp_path, data):
+    """Return the call that stores a run of the whole file ``a.csv`` in a home, and returns its member."""
     file, spec = data / "a.csv", sharing(data)
     size = file.stat().st_size
     listing = Listing(
@@ -133,16 +132,41 @@ async def test_a_run_of_whole_files_resumes_unless_its_founder_has_edited_them(
     )
     spec = with_shared_data(spec, pinned)
 
-    def member():
-        return Member(tmp_path / "home", spec, Home.at(tmp_path).run_folder(run_id(spec)).name)
+    async def stored(home, *, is_founder=False):
+        member = Member(tmp_path / home, spec, Home.at(tmp_path).run_folder(run_id(spec)).name)
+        await member.store.put(listing.to_bytes(), owner="base", sync=True)
+        write(member.run_folder, {OPTIONS_FILE: RunOptions(spec_file="ab" * is_founder).to_bytes()})
+        member.is_serving = lambda: member.store.holds(segments_of(listing.local_files[0])[0].ref)
+        return member
 
-    await member().store.put(listing.to_bytes(), owner="base", sync=True)
-    write(member().run_folder, {OPTIONS_FILE: RunOptions(spec_file="ab" * is_founder).to_bytes()})
+    return stored
+
+
+@pytest.mark.parametrize("is_founder", [True, False])
+async def test_whole_files_are_shared_unless_their_founder_has_edited_them(
+    autojump_clock, data, whole, is_founder
+):
     write(data, {".gitignore": "a.csv\n"})
     async with network() as (_, holders):
-        assert (await member().obtain(holders(), data)).files() == {"train-00000.csv": file.read_bytes()}
+        member = await whole("home", is_founder=is_founder)
+        await member.obtain(holders(), data, share_whole_files=True)
+        assert member.files() == {"train-00000.csv": (TABLE + SECRET).encode()}
         write(data, {"a.csv": TABLE})
-        restarted = member()
+        restarted = await whole("home", is_founder=is_founder)
         with pytest.raises(DataError, match="differs") if is_founder else contextlib.nullcontext():
-            await restarted.obtain(holders(), data)
-    assert restarted.store.holds(segments_of(listing.local_files[0])[0].ref) != is_founder
+            await restarted.obtain(holders(), data, share_whole_files=True)
+    assert restarted.is_serving() != is_founder
+
+
+async def test_no_member_sends_whole_files_until_it_is_told_to(autojump_clock, data, whole, log_entries):
+    async with network() as (sim, holders):
+        founder = await (await whole("founder", is_founder=True)).obtain(holders(), data)
+        (warning,) = (entry for entry in log_entries if entry["log_level"] == "warning")
+        assert all(choice in warning["fix"] for choice in ("--share-whole-files", "--share-data"))
+        async with serving(sim, ONE, founder):
+            with pytest.raises(DataError, match="could not be fetched") as refused:
+                await (await whole("friend")).obtain(holders(ONE))
+            assert "--share-whole-files" in refused.value.fix
+            await founder.obtain(holders(), data, share_whole_files=True)
+            friend = await (await whole("friend")).obtain(holders(ONE))
+    assert (friend.files(), friend.is_serving()) == (founder.files(), False)

@@ -13,8 +13,10 @@ import pytest
 from msgspec import structs
 
 from gossamer.common.errors import DiskFull
+from gossamer.common.system import locks
 from gossamer.node.downloads import files as model_files
 from gossamer.node.downloads.hub_data import HubDataError
+from gossamer.node.home.config import NodeConfig
 from gossamer.node.planning.shared_data import with_shared_data
 from gossamer.node.shared_data import records as shared_records
 from gossamer.node.shared_data.location import is_downloaded
@@ -136,9 +138,11 @@ async def test_other_data_is_neither_used_nor_served(tmp_path, data, autojump_cl
                 await Member(tmp_path / "alone", spec).obtain(holders(), path)
             assert "--data PATH" in refused.value.fix
         founder = await Member(tmp_path / "founder", spec).obtain(holders(), data)
-        log_entries.clear()
         async with serving(sim, ONE, founder):
-            newcomer = await Member(tmp_path / "newcomer", spec).obtain(holders(ONE), other)
+            newcomer = Member(tmp_path / "newcomer", spec)
+            with pytest.raises(DataError, match="brings its own data"):
+                await newcomer.obtain(holders(ONE), other)
+            await newcomer.obtain(holders(ONE), other, configured=NodeConfig(data_path=other))
     assert newcomer.files() == founder.files()
     assert any("neither trained on nor sent" in entry["event"] for entry in log_entries)
 
@@ -155,6 +159,16 @@ async def test_a_download_without_a_holder_or_without_space_ends_with_advice(
         async with serving(sim, ONE, founder):
             with pytest.raises(DiskFull, match="not enough disk space for the data"):
                 await Member(tmp_path / "full", spec).obtain(holders(ONE))
+
+
+async def test_what_a_killed_preparation_has_left_is_deleted(tmp_path, data, autojump_clock, inline):
+    scratch = write(
+        tmp_path / "home/runs/.shared", {"tmpdead/records/train": "a", "tmplive/records/train": "b"}
+    )
+    async with network() as (_, holders):
+        with locks.holding(scratch / "tmplive"):
+            await Member(tmp_path / "home", sharing(data)).obtain(holders(), data)
+    assert [each.name for each in scratch.glob("tmp*")] == ["tmplive"]
 
 
 def test_data_beyond_the_limit_is_not_shared(data, monkeypatch):

@@ -21,6 +21,8 @@ WITHHELD_PAUSE_S, WITHHELD_S_MAX = 15, 32 * 86_400
 class DataUnavailable(DataError):
     """The server does not answer. A retry may succeed."""
 
+    settings = ()
+
 
 class DataWithheld(DataError):
     """The user's traffic limit allows no download until it renews or is raised."""

@@ -13,6 +13,7 @@ from gossamer.cli.checks import registry
 from gossamer.cli.checks.finding import in_thread
 from gossamer.cli.commands import launch
 from gossamer.cli.exit_codes import ExitCode
+from gossamer.common.errors import PeerUnreachable
 from gossamer.node.home.config import ConfigError
 from gossamer.node.runs.run_options import OPTIONS_FILE, REMEMBERED, load_run_config, read_options
 from gossamer.p2p.identity.invite import Invite
@@ -109,9 +110,47 @@ def test_other_data_does_not_get_the_old_columns(gossamer, starts):
     assert [bool(start.config.columns) for start in starts] == [True, True, False]
 
 
-def test_a_failed_start_and_other_runs_change_nothing(gossamer, starts):
+def test_a_failed_start_gives_up_only_the_option_that_is_to_blame(gossamer, starts):
+    gossamer(*NEW, "--device", "cpu")
+    assert gossamer("run", "--hours", "22-7", "--device", "broken").code != ExitCode.OK
+    gossamer("run")
+    assert [(start.config.device, start.config.hours) for start in starts] == [
+        ("cpu", "always"),
+        ("cpu", "22-7"),
+    ]
+
+
+@pytest.mark.parametrize(
+    ("options", "key", "value"), [(("--epsilon", "1"), "epsilon", None), (("--public",), "public", False)]
+)
+def test_an_option_that_the_run_refuses_is_not_remembered(gossamer, home, monkeypatch, options, key, value):
+    Path("notes.toml").write_text('name = "notes"\n')
+    with monkeypatch.context() as patched:
+        record_starts(patched)
+        gossamer(*NEW, "--listen", "/ip4/127.0.0.1/tcp/0", "--no-lan")
+    monkeypatch.setenv("GOSSAMER_UPNP", "false")
+    assert gossamer("run", *options, "--hours", "22-7").code == ExitCode.CONFIG
+    config = load_run_config(home, home.last_run(), {}).config
+    assert (getattr(config, key), config.hours) == (value, "22-7")
+
+
+def test_a_refused_join_leaves_no_options(gossamer, home, monkeypatch):
+    def refuse(*_):
+        raise PeerUnreachable("nobody answers")
+
+    monkeypatch.setattr(launch, "serve", refuse)
+    gossamer("join", Invite(run=bytes(32), addresses=(ENTRY,)).format(), "--epsilon", "1")
+    assert not home.run_folder(bytes(32)).exists()
+
+
+def test_a_path_that_cannot_be_stored_costs_no_other_option(gossamer, starts):
+    gossamer(*NEW, "--data", "caf\udce9", "--hours", "22-7")
+    gossamer("run")
+    assert (starts[-1].config.data_path, starts[-1].config.hours) == (None, "22-7")
+
+
+def test_other_runs_change_nothing(gossamer, starts):
     gossamer(*NEW, "--threads", "2")
-    assert gossamer("run", "--threads", "5", "--device", "broken").code != ExitCode.OK
     Path("other.toml").write_text('name = "other"\n')
     gossamer("run", "--run", "other.toml")
     gossamer("run", "--run", "notes")
@@ -126,7 +165,15 @@ def test_joining_again_keeps_the_options_and_a_program_ignores_them(gossamer, ho
     assert [(start.config.threads, start.config.display_name) for start in starts[2:]] == [(7, ""), (2, "Bo")]
 
 
-@pytest.mark.parametrize("text", ["{", '{"settings": {"allow": {"value": ["x"], "configured": []}}}'])
+@pytest.mark.parametrize(
+    "text",
+    [
+        "{",
+        '{"settings": {"allow": {"value": ["x"], "configured": []}}}',
+        '{"settings": {"epsilom": {"value": 1, "configured": null}}}',
+        '{"settingz": {}}',
+    ],
+)
 def test_damaged_options_are_not_silently_dropped(gossamer, home, starts, text):
     gossamer(*NEW, "--allow", PEER)
     (file := home.run_folder(home.last_run()) / OPTIONS_FILE).write_text(text)

@@ -1,7 +1,9 @@
 """``gossamer run --model`` writes a spec once, and resumes its run when it is repeated."""
 
 import contextlib
+import errno
 import json
+import os
 import re
 from pathlib import Path
 from types import SimpleNamespace
@@ -228,3 +230,18 @@ def test_repeating_it_on_edited_shared_data_starts_another_run(gossamer, starts,
         done = gossamer(*command)
         assert (done.code, "options differ" in done.err) == (ExitCode.OK, False), done.err
     assert [start.spec.name for start in starts] == ["my-model", "my-model", "my-model-2", "my-model-2"]
+
+
+@pytest.mark.parametrize("command", ["run", "eval"])
+def test_a_model_in_a_locked_folder_is_not_called_missing(gossamer, starts, monkeypatch, command):
+    stat = os.stat
+
+    def locked(path, **options):
+        if "locked/base" in str(path).replace(os.sep, "/"):
+            raise PermissionError(errno.EACCES, "Permission denied", str(path))
+        return stat(path, **options)
+
+    monkeypatch.setattr(hub, "find_model", lambda *_: pytest.fail("it is taken for a model on the hub"))
+    monkeypatch.setattr(os, "stat", locked)
+    refused = gossamer(command, "--model", "locked/base", "--data", "notes.txt")
+    assert (refused.code, "Permission denied" in refused.err) == (ExitCode.CONFIG, True), refused.err

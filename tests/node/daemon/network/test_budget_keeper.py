@@ -67,16 +67,12 @@ async def test_count_is_saved_periodically_and_survives_a_restart() -> None:
 
 
 @pytest.mark.parametrize("damaged", [b"", b"{}x", b'{"day":-1}', b'{"day":1,"else":2}', b"\xff\xfe"])
-async def test_damaged_file_is_reported_and_count_starts_at_zero(
-    damaged: bytes, log_entries: LogEntries
-) -> None:
-    disk, contact = MemoryDisk(), FakeContact()
+async def test_a_damaged_file_does_not_restore_the_limit(damaged: bytes) -> None:
+    disk = MemoryDisk()
     disk.files[PATH] = damaged
-    keeper = await keeper_on(disk, contact)
-    assert [entry["log_level"] for entry in log_entries] == ["warning"]
-    contact.sent = 7
-    await keeper.finish()
-    assert json.loads(disk.files[PATH]) == {"day": 20_000, "bytes_sent": 7, "bytes_received": 0}
+    with pytest.raises(OSError, match=r"\w"):
+        await keeper_on(disk, FakeContact())
+    assert disk.files[PATH] == damaged
 
 
 async def test_a_monthly_limit_covers_earlier_processes_and_follows_the_settings(
