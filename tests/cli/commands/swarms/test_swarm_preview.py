@@ -245,7 +245,7 @@ def test_joining_does_not_ask_in_scripts_with_yes_or_again(
     type_in(monkeypatch, "")
     for flag in ("--yes", "--json", "--bootstrap-only"):
         gossamer("join", "helpers", flag)
-    home.run_folder(run_id(SPEC)).mkdir()
+    home.run_folder(run_id(SPEC)).mkdir(exist_ok=True)
     (home.run_folder(run_id(SPEC)) / SPEC_FILE).write_bytes(canonical_bytes(SPEC))
     gossamer("join", "helpers")
     assert (len(ran), member.asked) == (5, [])
