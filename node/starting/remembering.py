@@ -30,9 +30,8 @@ class OptionsKeeper:
         return self
 
     def __exit__(self, _: object, error: BaseException | None, __: TracebackType | None) -> None:
-        if refusal := error and next(
-            (each for each in leaves(error) if isinstance(each, GossamerError)), None
-        ):
+        errors = leaves(error) if error else ()
+        if refusal := next((each for each in errors if isinstance(each, GossamerError)), None):
             for run, options in self._unproven.items():
                 with contextlib.suppress(OSError):
                     self._give_up(run, options, refusal)

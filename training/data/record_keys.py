@@ -30,7 +30,6 @@ from gossamer.training.data.parsing.record_tally import NoExamples
 from gossamer.training.data.parsing.record_values import UnusableExample
 from gossamer.training.data.parsing.records import PreferenceData, Record, RecordReader
 from gossamer.training.data.parsing.structured_files import (
-    ARROW_ROWS,
     COLUMNAR_FORMATS,
     DELIMITERS,
     EXAMPLE_CHARACTERS_MAX,
@@ -41,6 +40,7 @@ from gossamer.training.data.parsing.structured_files import (
     open_columnar,
     parse_line,
 )
+from gossamer.training.data.parsing.table_batches import ARROW_ROWS
 from gossamer.training.data.read_report import ReadReport
 
 DISTINCTIVE_CHARACTERS = 20

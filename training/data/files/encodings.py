@@ -171,7 +171,7 @@ class _Truncated(io.RawIOBase):
     def readable(self) -> bool:
         return True
 
-    def readinto(self, buffer: bytearray) -> int:  # type: ignore[override]
+    def readinto(self, buffer: memoryview) -> int:  # type: ignore[override]
         block = self._stream.read(min(len(buffer), self._left))
         self._left -= len(block)
         buffer[: len(block)] = block
@@ -193,7 +193,7 @@ class _Decompressed(io.RawIOBase):
     def readable(self) -> bool:
         return True
 
-    def readinto(self, buffer: bytearray) -> int:  # type: ignore[override]
+    def readinto(self, buffer: memoryview) -> int:  # type: ignore[override]
         block = self._stream.read(min(len(buffer), BLOCK))
         self._growth.add(len(block), position=self._file.tell())
         buffer[: len(block)] = block

@@ -98,7 +98,7 @@ class _Walk:
         self._root, self._home, self._rules = _real(root), home, rules
         self._finds_secrets = not _is_shared_copy(root)
         self._is_users = self._finds_secrets and not _is_download(root)
-        self._rules_below = rules and cache(partial(rules.down, self._root))
+        self._rules_below = cache(partial(rules.down, self._root)) if rules else None
         self._has_ignored = False
         self._visited: set[str] = set()
         """Real paths, because some network drives give all folders the same inode number."""
