@@ -73,9 +73,7 @@ def block_text(status: NodeStatus, peer: str) -> str:
     if standing and standing.blocks >= standing.blocks_needed:
         return f"{label} is now {_blocks_text(standing)}"
     count = f" It is {_blocks_text(standing)}." if standing else ""
-    return (
-        f"this node votes to block {label}.{count}\nAsk the other members to run: gossamer peers block {peer}"
-    )
+    return f"this node votes to block {label}.{count}\nAsk the other members to vote too; there: gossamer peers block {peer}"
 
 
 def rollback_text(status: NodeStatus, rollback: RollbackStatus) -> str:
@@ -115,4 +113,5 @@ def _rollback_advice(status: NodeStatus, rollback: RollbackStatus) -> str:
         return "no merge is kept: there has been none, or the model is too large for the disk quota"
     if len(own.voters) >= rollback.votes_needed:
         return f"a majority agrees: the swarm is returning to merge {own.height}"
-    return f"this node votes for merge {own.height}. Ask the other members to run: gossamer merge rollback {own.height}"
+    others = f"Ask the other members to vote too; there: gossamer merge rollback {own.height}"
+    return f"this node votes for merge {own.height}. {others}"

@@ -47,6 +47,7 @@ SECRETS = {
     "hf_token": "made-up-token\n",
     "aws": "[default]\naws_secret_access_key = made/up/key\n",
     "production": "# The database\nexport DB_PASSWORD='made-up'\n",
+    "sheet.csv": "sep=;\rLogins;;\rURL;Username;Password\rhttps://bank.example;me;made-up\r",
     "export.csv": "name,url,username,password\nbank,https://bank.example,me,made-up\n",
 }
 DATA = {

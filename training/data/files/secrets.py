@@ -102,5 +102,7 @@ def _sets_a_secret(text: str) -> bool:
 
 
 def _lists_logins(text: str) -> bool:
-    header = {column.strip('"\r ') for column in re.split(r"[,;\t]", text[:300].partition("\n")[0].lower())}
-    return any(columns <= header for columns in _COLUMNS_OF_LOGINS)
+    """A spreadsheet may have put title rows above the header."""
+    rows = text[:1000].lower().splitlines()[:10]
+    headers = [{column.strip('" ') for column in re.split(r"[,;\t|]", row)} for row in rows]
+    return any(columns <= header for header in headers for columns in _COLUMNS_OF_LOGINS)
