@@ -73,7 +73,8 @@ def block_text(status: NodeStatus, peer: str) -> str:
     if standing and standing.blocks >= standing.blocks_needed:
         return f"{label} is now {_blocks_text(standing)}"
     count = f" It is {_blocks_text(standing)}." if standing else ""
-    return f"this node votes to block {label}.{count}\nAsk the other members to vote too; there: gossamer peers block {peer}"
+    others = f"Ask the other members to vote too; there: gossamer peers block {peer}"
+    return f"this node votes to block {label}.{count}\n{others}"
 
 
 def rollback_text(status: NodeStatus, rollback: RollbackStatus) -> str:

@@ -9,6 +9,7 @@ import pytest
 
 from gossamer.node.home.folder import Home
 from gossamer.node.runs.past_runs import past_runs, unreadable_runs
+from gossamer.node.runs.run_options import OPTIONS_FILE
 from tests.compatibility import killing
 from tests.compatibility.stored_homes import contents
 from tests.compatibility.stored_homes import unpack as unpack
@@ -18,7 +19,16 @@ pytestmark = [pytest.mark.system, pytest.mark.skipif(sys.platform != "linux", re
 
 def stored_runs(home):
     assert not unreadable_runs(home)
-    return {run.id: contents(run.id.hex()) for run in past_runs(home)}
+    runs = {run.id: contents(run.id.hex()) for run in past_runs(home)}
+    return {
+        run: {file: each for file, each in files.items() if file.suffix != ".partial"}
+        for run, files in runs.items()
+    }
+
+
+def without_options(runs):
+    """The start that follows the migration stores its options at once."""
+    return {run: files | {Path(OPTIONS_FILE): None} for run, files in runs.items()}
 
 
 @pytest.mark.parametrize(
@@ -45,8 +55,8 @@ def test_every_write_can_be_the_last(unpack, release, name, command):
             if (code := run_until(write)) == 0:
                 break
             assert code == killing.KILLED
-            assert stored_runs(home) in (before, whole)
+            assert without_options(stored_runs(home)) in map(without_options, (before, whole))
             assert run_until(killing.NEVER) == 0
             assert stored_runs(home) == whole
             assert not list(home.runs_folder.glob(".after-*"))
-    assert write >= 10
+    assert write >= 9

@@ -647,7 +647,7 @@ def spec_from_bytes(data: bytes) -> RunSpec:
         raise ClosedRun(
             "this run was founded with an earlier version of Gossamer, and takes no new members",
             why="its rules have been replaced, so it trains on as a new run",
-            fix="ask a member to update Gossamer, to continue the run, and to send a new invite; there: gossamer invite",
+            fix="ask a member to update Gossamer, continue the run and send a new invite; there: gossamer invite",
         )
     return spec_with_bytes(RunSpec, fields, data)
 
