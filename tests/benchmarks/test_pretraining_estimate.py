@@ -6,6 +6,7 @@ import pytest
 
 from benchmarks.quality.language.swarms import ALONE_S
 from benchmarks.throughput import pretraining_estimate as estimate
+from benchmarks.throughput import teaching_estimate
 from benchmarks.throughput.roofline import RTX_4090
 
 ROOT = Path(__file__).parents[2]
@@ -28,3 +29,8 @@ def test_the_estimate_agrees_with_the_trace():
     run = estimate.SizedRun.of()
     shallow = estimate.SizedRun(run.config | {"num_hidden_layers": 3}, run.spec)
     assert estimate.estimate_over_trace(shallow, RTX_4090) == pytest.approx(1, abs=0.1)
+
+
+def test_the_results_have_the_current_table_for_teaching():
+    results = (ROOT / "docs" / "RESULTS.md").read_text("utf-8")
+    assert teaching_estimate.table() in results, "see: python -m benchmarks.throughput.teaching_estimate"
