@@ -10,6 +10,7 @@ from typing import Protocol
 import trio
 from torch import Tensor
 
+from gossamer.common.errors import GossamerError
 from gossamer.gossip.membership.members import Member
 from gossamer.gossip.membership.messages import Heartbeat
 from gossamer.gossip.merge.history.chain import MergeChain
@@ -43,7 +44,10 @@ class Mode(Protocol):
         """Finish, within a few seconds, any work that other members depend on. Called before the goodbye."""
 
     async def persist(self) -> None:
-        """Save state, within ``STOP_TIMEOUT_S`` plus the time for the running step and for a large write."""
+        """Save state, within ``STOP_TIMEOUT_S`` plus the time for the running step and for a large write.
+
+        If the disk refuses steps that no merge holds, the user gets some minutes more to rescue them.
+        """
 
     # --- called by whoever runs the node ------------------------------------------------------------------------------
 
@@ -86,6 +90,9 @@ class Mode(Protocol):
 
     def unshared_work(self) -> str:
         """Name the work of this node that no other member is known to have, or return an empty string."""
+
+    def save_failure(self) -> GossamerError | None:
+        """Return why a stopping node has not saved its last steps, if it has tried."""
 
     def layout(self) -> ParameterLayout | None:
         """Return the layout of the trainer's weights, or None if the model trains in the node's process."""

@@ -110,6 +110,8 @@ class Node[M: Mode]:
         self._pace = pace
         self._stopping = trio.Event()
         self._withdrawn = False
+        self.has_persisted = False
+        """True once a graceful stop has saved the state, or has given up."""
         self.is_handing_over = False
         """True if another process continues from this node's checkpoint at once."""
         self.is_held = False
@@ -190,6 +192,13 @@ class Node[M: Mode]:
     def is_stopping(self) -> bool:
         return self._stopping.is_set()
 
+    async def wait_saved(self) -> None:
+        """Wait until a stopping node has saved its steps. Raises GossamerError as soon as it fails to."""
+        while not (self.has_persisted or self.mode.save_failure()):
+            await self.changed.wait()
+        if failure := self.mode.save_failure():
+            raise failure
+
     def hold_training(self) -> None:
         """Delay training until ``release_training``. Call this before ``run``. The node is a member in the meantime."""
         self.is_held = True
@@ -229,6 +238,8 @@ class Node[M: Mode]:
             await self._say_goodbye()
             serve_until_s = trio.current_time() + DRAIN_S
             await self.mode.persist()
+            self.has_persisted = True
+            self.changed.notify()
             await self.contact.book.save()
             with trio.move_on_at(serve_until_s):
                 await self.blob_server.wait_idle()

@@ -189,7 +189,7 @@ class MemberContribution(msgspec.Struct, frozen=True, kw_only=True):
     share: float
     """Its share, from 0 to 1, of the tokens in the counted merges, after capping."""
     epochs: float | None = None
-    """How much of its data has been read, by all members that hold it; None if unknown."""
+    """How much of its data the merges hold, from all members that have read it; None if unknown."""
 
 
 class Contributions(msgspec.Struct, frozen=True, kw_only=True):
@@ -471,6 +471,14 @@ def cannot_roll_back() -> GossamerError:
     )
 
 
+class OwnReading(msgspec.Struct, frozen=True):
+    """What one member has read by itself."""
+
+    data: str
+    """Equal for members with the same data."""
+    epochs: float
+
+
 class PeerStatus(msgspec.Struct, frozen=True, kw_only=True):
     peer: str
     state: str
@@ -503,6 +511,7 @@ class PeerStatus(msgspec.Struct, frozen=True, kw_only=True):
     merge_share: float | None = None
     epochs: float | None = None
     """How much of the member's data has been read; None unless the run sets ``train.sampling``."""
+    own_reading: OwnReading | None = None
     epsilon: float | None = None
     """The privacy budget that the member has spent, by its own report; None without differential privacy."""
     records: int | None = None
@@ -540,7 +549,8 @@ class DataReading(msgspec.Struct, frozen=True, kw_only=True):
     tokens: int
     """The same in ``NodeStatus.unit``, including prompts."""
     epochs: float
-    """Epochs read so far by all members that hold this data."""
+    """Epochs read so far by all members that hold this data, including steps that are still to be merged."""
+    own: OwnReading | None = None
     members: int
     """Members that hold this data, including this one."""
     step_share: float

@@ -16,6 +16,7 @@ from gossamer.cli.views.status import status_text
 from gossamer.common.errors import GossamerError
 from gossamer.common.formatting import pluralize
 from gossamer.common.system import shell
+from gossamer.node.daemon.process.signals import STOP_S_MAX
 from gossamer.node.description.texts import finish_text
 from gossamer.node.status import FinishVotes, MergePreview, MergeReport, NodeStatus
 
@@ -203,6 +204,7 @@ def stop(
     """Stop the node.
 
     The node merges its last steps, notifies its peers, writes a checkpoint and exits. A large model takes minutes.
+    If its disk is full, the command fails, and the node stays up for ten minutes so that you can rescue those steps.
     """
     from gossamer.node.daemon.control.socket import Stop
 
@@ -214,13 +216,30 @@ def stop(
         common.request("stop", Stop(now=now))
         if now:
             _await_end(common)
-        common.print(
-            {"stopping": True, "now": now},
-            "stopped" if now else "stopping: notifying peers and writing a checkpoint",
-        )
+        text = "stopped" if now else "stopping: every step is saved" if _await_saving(common) else "stopping"
+        common.print({"stopping": True, "now": now}, text)
     if custom_spec(common.home) is not None:
         outcome = "starts a new node" if now else "continues alone, and its steps are no longer merged"
         common.hint(f"note     a program that is still training in this home {outcome}")
+
+
+def _await_saving(common: CommandContext) -> bool:
+    """Return whether a stopping node has confirmed that its steps are saved. Raises GossamerError if they are not.
+
+    A rendezvous, and a node that is still starting or has already exited, confirm nothing.
+    """
+    from gossamer.node.daemon.control.socket import ControlError, NoDaemon, call
+
+    try:
+        with common.activity("merging the last steps and writing a checkpoint"):
+            call(common.home.control_socket, "wait_saved", timeout_s=STOP_S_MAX)
+    except NoDaemon:
+        return False
+    except ControlError as error:
+        if error.code not in ("NoDaemon", "Gone", "BadRequest"):
+            raise
+        return False
+    return True
 
 
 def _await_end(common: CommandContext) -> None:
@@ -242,6 +261,7 @@ def _hand_over(common: CommandContext) -> None:
     answer: dict[str, Any] = common.request(
         "hand_over", HandOver(wait_s=HAND_OVER_WAIT_S), timeout_s=HAND_OVER_WAIT_S + EXIT_S_MAX
     )
+    _await_saving(common)
     exit_s_max = EXIT_S_MAX + (before.parameters_trained or before.parameters) // CHECKPOINTED_PER_S_MIN
     if not _wait_for_exit(before.pid, exit_s_max):
         raise GossamerError(

@@ -9,9 +9,10 @@ from pathlib import Path
 from xml.parsers.expat import ExpatError
 
 from gossamer.cli.service.home import ServiceError, hub_environment
-from gossamer.cli.service.unit import MARK, STOP_S_MAX
+from gossamer.cli.service.unit import MARK
 from gossamer.common.processes import module_command
 from gossamer.common.system import shell
+from gossamer.node.daemon.process.signals import STOP_S_MAX
 from gossamer.node.home.folder import Home
 
 RESTART_S = 60

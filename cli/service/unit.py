@@ -12,13 +12,12 @@ from pathlib import Path
 from gossamer.cli.exit_codes import ExitCode
 from gossamer.common.errors import GossamerError
 from gossamer.node.daemon.monitoring.activity import STALLED_START_S
+from gossamer.node.daemon.process.signals import STOP_S_MAX
 
 MARK = "# Written by gossamer service install"
 BOOTSTRAP_ONLY = "--bootstrap-only"
 BACK_OFF_SINCE = 254
 """The first systemd version that supports restart backoff."""
-STOP_S_MAX = 1800
-"""A node bounds its own stop. Its closing merge may take five minutes, and the largest model's checkpoint longer."""
 WATCHDOG_S = 120
 NVIDIA_MODPROBE = Path("/usr/bin/nvidia-modprobe")
 """CUDA runs this setuid program to load its kernel modules, which the hardening below prevents."""

@@ -19,8 +19,8 @@ def coverage_text(members: Iterable[tuple[str, float]]) -> str:
 
 def apart_text(missing: Sequence[str]) -> str:
     return (
-        f"finished the run without {_listed(missing)}: the model lacks their later training, and differs from theirs"
-        " if they finished separately"
+        f"finished the run without {_listed(missing)}: the model lacks all of their training that was not merged by"
+        " then, and differs from theirs if they finished separately"
     )
 
 

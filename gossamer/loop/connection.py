@@ -40,7 +40,7 @@ QUIET_S = 60.0
 """After ``reopen``, the node's problems are not repeated for this long. They may only say that the program was gone."""
 REPORT_AFTER_S, REPORT_EVERY_S = 2.0, 15.0
 TIMED_STEPS = 5
-POLL_S = 0.02
+POLL_S, SEAT_POLL_S = 0.02, 0.5
 _ORDERS: dict[type, Order] = {protocol.Read: Order.READ, protocol.Write: Order.WRITE, protocol.Add: Order.ADD}
 
 _channels: weakref.WeakSet[Channel] = weakref.WeakSet()
@@ -186,6 +186,7 @@ class NodeConnection:
             awaited = partial(self._pacing.awaited, endpoint.step, bursts)
             self._wait_for_members(awaited, self._pacing.burst_wait_s(bursts))
         self._wait_for_members(partial(self._pacing.resting_with_more_steps, endpoint.step), BURST_WAIT_S_MAX)
+        self._wait_for_seat()
         self._pacing.check_overrun(endpoint.step, self.news.positions)
         self._pauses_s.append(self._pause() if self.news.stepping else 0.0)
         if endpoint.is_closed:
@@ -228,6 +229,14 @@ class NodeConnection:
                 self._serve_next()
             else:
                 pacing.note_pause(POLL_S, awaited[0].peer)
+
+    def _wait_for_seat(self) -> None:
+        """Serve the node for as long as it reports that further steps could not count."""
+        while self.news.lacks_seat and not self._endpoint.is_closed:
+            if time.perf_counter() > self._heard_s + SILENT_S:
+                return
+            if self._wait(lambda: False, SEAT_POLL_S):
+                self._serve_next()
 
     def _has_long_rests(self) -> bool:
         return (bursts := self._times.bursts) is not None and bursts.rest_s >= LONG_REST_S

@@ -10,8 +10,15 @@ BEHIND = b"behind"
 """The ``state`` of a member that takes no part in merges until it has downloaded the swarm's weights."""
 SEATLESS = b"seatless"
 """The ``state`` of a member that waits for a seat. Until then it counts as paused."""
+UNWRITABLE = b"unwritable"
+"""The ``state`` of a member whose disk has refused a part of the current merge."""
 KEEPING = b"keeping"
 """The ``state`` of a keeper in one-byte mode, where the ``vector`` is in use."""
+
+
+def has_failed(beat: Heartbeat) -> bool:
+    """Return whether a fault on the member's own machine keeps its steps out of the merges."""
+    return beat.state in (STUCK, UNWRITABLE)
 
 
 def is_paused(beat: Heartbeat) -> bool:

@@ -293,6 +293,11 @@ class Merger:
         return self.step.adopted != self.head
 
     @property
+    def is_ending(self) -> bool:
+        """True while the final merge is under way, here or on a rival's side, and would lack any further step."""
+        return (self.step.is_called_for_last and not self.watchdog.is_overdue) or self.rivals.end_the_run()
+
+    @property
     def is_catching_up(self) -> bool:
         """True if the live weights will be replaced, or this node has yet to adopt the first of several merges."""
         if self.head_record is None:
@@ -510,16 +515,23 @@ class Merger:
             if self._is_closed or self.head == digest or self.head not in (head, *earlier):
                 return
             await self._branches.before_moving(branch, followers)
+            await self._store(branch, digest)
+            record = branch[-1].record
+            self.compliance.moved_to(record)
+            self._held.decided(record)
+            self.watchdog.decided()
+            self.non_voters.decided(record.absent)
+            self._begin_round(branch)
+
+    async def _store(self, branch: list[CommittedRecord], digest: bytes) -> None:
+        try:
             if outranks(branch[-1].record.participants_total, digest, self.head_participants, self.head):
                 await self.chain.add_branch(branch)
             else:
                 await self.chain.replace_branch(branch)
-            record = branch[-1].record
-            self.compliance.moved_to(record)
-            self._held.decided(record)
-            self.watchdog.decided(record)
-            self.non_voters.decided(record.absent)
-            self._begin_round(branch)
+        except OSError:
+            self.member.cannot_write = True
+            raise
 
     def weights_missing(self, resumed: bytes) -> None:
         """Download the results of the head that was loaded from disk, because they were not."""
@@ -577,5 +589,6 @@ class Merger:
             self.chain.current_round, branch[-1].ballot.proposer if branch else "", trio.current_time()
         )
         self.member.problem = self._adopter.failure = ""
+        self.member.cannot_write = False
         self._turns.begin_round()
         self._changed.notify()

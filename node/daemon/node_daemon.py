@@ -306,6 +306,8 @@ async def _run(
     if not handed_over and (linger or not summary.announced):
         summary.stopped(commands.snapshot(), node.mode.unshared_work())
     log.info("node down", step=node.step, checkpoint=node.checkpoints.step)
+    if node.has_persisted and (failure := node.mode.save_failure()):
+        raise failure
     return handed_over
 
 

@@ -141,4 +141,5 @@ class ProgramGateway:
             waiting=progress_text(status) if is_slow_wait else program.waiting if program else "",
             stepping=self._sessions.stepping_members(),
             positions=self._sessions.positions(),
+            lacks_seat=self._sessions.lacks_seat,
         )

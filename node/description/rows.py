@@ -102,7 +102,7 @@ def epochs_read(status: NodeStatus) -> dict[str, float]:
     epochs = {contributor_label(each, status): each.epochs for each in members if each.epochs is not None}
     if not status.shares_data:
         return epochs
-    whole = status.reading.epochs if status.reading else max(epochs.values(), default=0.0)
+    whole = max(epochs.values(), default=status.reading.epochs if status.reading else 0.0)
     return {WHOLE_RUN: whole} if whole else {}
 
 

@@ -14,7 +14,7 @@ from gossamer.gossip.stored_file import SEALED_JSON, StoredFile
 from gossamer.node.history.loss_curves import LossCurve, add_loss, losses_in
 from gossamer.node.history.tally import MEMBERS_MAX, MemberTally, MergeCounter
 from gossamer.node.rules.weighting import weighting_of
-from gossamer.node.status import Contributions, MemberContribution, NodeStatus
+from gossamer.node.status import Contributions, MemberContribution, NodeStatus, OwnReading
 from gossamer.training.spec.run_spec import RunSpec
 from gossamer.training.spec.schedules import Schedule
 
@@ -30,6 +30,7 @@ class KnownMember(msgspec.Struct):
     epochs: float | None = None
     epsilon: float | None = None
     """The privacy budget that it has spent."""
+    reading: OwnReading | None = None
 
 
 class RunHistory(msgspec.Struct):
@@ -65,12 +66,15 @@ class RunHistory(msgspec.Struct):
             known = self.epochs if self.data_tokens == status.reading.tokens else None
             self.epochs, self.data_tokens = max(status.reading.epochs, known or 0.0), status.reading.tokens
         epsilon = self._highest_epsilon(status.peer, status.privacy.epsilon if status.privacy else None)
-        self.members[status.peer] = KnownMember(status.display_name, status.tokens, self.epochs, epsilon)
+        own = status.reading.own if status.reading else self.members.get(status.peer, KnownMember()).reading
+        self.members[status.peer] = KnownMember(status.display_name, status.tokens, self.epochs, epsilon, own)
         for peer in status.peers:
             if peer.tokens:
                 name = peer.name or self.members.get(peer.peer, KnownMember()).name
                 epsilon = self._highest_epsilon(peer.peer, peer.epsilon)
-                self.members[peer.peer] = KnownMember(name, peer.tokens, peer.epochs, epsilon)
+                self.members[peer.peer] = KnownMember(
+                    name, peer.tokens, peer.epochs, epsilon, peer.own_reading
+                )
         if len(self.members) > MEMBERS_MAX:
             kept = {self.own_peer, *heapq.nlargest(MEMBERS_MAX - 1, self.members, self._weight_of)}
             self.members = {peer: member for peer, member in self.members.items() if peer in kept}
@@ -113,6 +117,32 @@ class RunHistory(msgspec.Struct):
         tokens = max((count for count in counts if count is not None), default=None)
         return tokens and round(tokens * self.counter.kept_share(peer, height))
 
+    def merged_tokens_of(self, peer: str, height: int | None = None) -> int | None:
+        """Like ``tokens_of``, but without those that never reached the model, as far as the records show that."""
+        tally = self.counter.current
+        if peer in tally.tokens:
+            accepted = max(0, tally.tokens[peer] - tally.rejected.get(peer, 0))
+            return round(accepted * self.counter.kept_share(peer, height))
+        return 0 if tally.tokens else self.tokens_of(peer, height)
+
+    def epochs_of(self, peer: str, height: int | None = None) -> float | None:
+        """Return how much of the data of ``peer`` the merge at ``height`` holds, by default the last."""
+        known = self.members.get(peer, KnownMember())
+        if known.epochs is None or known.reading is None:
+            return known.epochs
+        read = {
+            holder: each.reading.epochs
+            for holder, each in self.members.items()
+            if each.reading and each.reading.data == known.reading.data
+        }
+        # This was read in the runs that this one continues, or by members that had left before this node joined.
+        earlier = max(0.0, known.epochs - sum(read.values()))
+        return earlier + sum(epochs * self._merged_share(holder, height) for holder, epochs in read.items())
+
+    def _merged_share(self, peer: str, height: int | None) -> float:
+        trained = self.members[peer].tokens
+        return min(1.0, (self.merged_tokens_of(peer, height) or 0) / trained) if trained else 0.0
+
     def contribution_of(self, peer: str, height: int | None = None) -> MemberContribution:
         known = self.members.get(peer, KnownMember())
         counted = self.counter.current.members.get(peer, MemberTally())
@@ -122,7 +152,7 @@ class RunHistory(msgspec.Struct):
             tokens=self.tokens_of(peer, height),
             merges=counted.merges,
             share=self.counter.share_of(peer, height),
-            epochs=known.epochs,
+            epochs=self.epochs_of(peer, height),
         )
 
     def contributions(self, height: int | None = None) -> Contributions | None:

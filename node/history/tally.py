@@ -13,7 +13,7 @@ import msgspec
 from gossamer.common.limits import DEFAULT_LIMITS
 from gossamer.gossip.merge.history.chain import MergeChain
 from gossamer.gossip.merge.messages import CommittedRecord, MergeRecord
-from gossamer.gossip.merge.rules.record import MergeRound, included_members, record_hash
+from gossamer.gossip.merge.rules.record import MergeRound, included_members, record_hash, restored_height
 from gossamer.gossip.merge.rules.validation import has_majority
 from gossamer.gossip.merge.rules.weighting import Weighting
 from gossamer.node.history.marks import Marks
@@ -45,6 +45,8 @@ class Tally(msgspec.Struct):
     members: dict[str, MemberTally] = {}
     tokens: dict[str, int] = {}
     """Each member's tokens at ``head``, if records count work."""
+    rejected: dict[str, int] = {}
+    """The part of ``tokens`` that was in contributions which the owners have rejected."""
     rollbacks: list[tuple[int, int]] = []
     """The heights of the latest rollbacks, each with the height to which it returned."""
 
@@ -57,6 +59,8 @@ class Tally(msgspec.Struct):
             # This record stands for others that the chain does not hold.
             added = {peer: count - self.tokens.get(peer, 0) for peer, count in tokens.items()}
             weights = {peer: count for peer, count in added.items() if count > 0}
+        elif tokens and not restored_height(record):
+            self._count_rejected({each.peer for each in record.contributors} - weights.keys(), tokens)
         self.tokens = tokens
         for peer, weight in weights.items():
             member = self.members.setdefault(peer, MemberTally())
@@ -71,6 +75,11 @@ class Tally(msgspec.Struct):
             self.members = dict(
                 heapq.nlargest(MEMBERS_MAX, self.members.items(), lambda item: item[1].weight)
             )
+
+    def _count_rejected(self, peers: set[str], tokens: dict[str, int]) -> None:
+        for peer in peers & tokens.keys():
+            self.rejected[peer] = self.rejected.get(peer, 0) + max(0, tokens[peer] - self.tokens.get(peer, 0))
+        self.rejected = {peer: count for peer, count in self.rejected.items() if peer in tokens}
 
     def _roll_back(self, height: int, marks: Marks) -> None:
         self.rollbacks = [*self.rollbacks, (self.height, height)][-ROLLBACKS_MAX:]

@@ -24,7 +24,7 @@ def training_record(
     rows = {
         m.peer: MemberRow(
             label=label(m.peer),
-            tokens=m.tokens,
+            tokens=history.merged_tokens_of(m.peer, height),
             merges=m.merges,
             share=m.share,
             epochs=m.epochs,
@@ -33,7 +33,7 @@ def training_record(
         for m in members
     }
     left_out = 0 if contributions is None else contributions.member_count - len(members)
-    tokens = sum(history.tokens_of(peer, height) or 0 for peer in tally.members)
+    tokens = sum(history.merged_tokens_of(peer, height) or 0 for peer in tally.members)
     credited = _with_earlier(rows, tokens, earlier) if earlier else [*rows.values()]
     return TrainingRecord(
         members=credited[:MEMBERS_LISTED_MAX],
@@ -48,7 +48,7 @@ def training_record(
         held_out=[] if held_out is None else [*map(_point, held_out.points)],
         best=_point(held_out.best) if held_out and held_out.best and held_out.best_is_clear else None,
         sample_tokens=0 if held_out is None else held_out.sample_size,
-        epochs=history.epochs,
+        epochs=history.epochs and history.epochs_of(history.own_peer, height),
         finished_without=[*map(label, history.finished_without)],
     )
 
@@ -60,7 +60,7 @@ def members_in(history: RunHistory, height: int | None) -> list[EarlierMember]:
         EarlierMember(
             peer=peer,
             name=history.members.get(peer, KnownMember()).name,
-            tokens=history.tokens_of(peer, height) or 0,
+            tokens=history.merged_tokens_of(peer, height) or 0,
             merges=merged[peer].merges if merged else 0,
         )
         for peer in merged or history.members  # One-byte mode has no merges.

@@ -139,6 +139,10 @@ class OneByteMode:
     def unshared_work(self) -> str:
         return ""
 
+    def save_failure(self) -> GossamerError | None:
+        """A step counts only once its probes are on disk."""
+        return None
+
     def train_alone(self) -> bool:
         return False
 

@@ -13,10 +13,10 @@ import trio
 
 from gossamer.gossip.membership.members import Member
 from gossamer.gossip.membership.messages import DataClaim, Heartbeat
-from gossamer.gossip.membership.states import STUCK
+from gossamer.gossip.membership.states import has_failed
 from gossamer.node.peers.contact import Contact
 from gossamer.node.progress.readings import Reading, sequences_read
-from gossamer.node.status import DataReading
+from gossamer.node.status import DataReading, OwnReading
 from gossamer.p2p.transport import PeerId
 from gossamer.training.data.sharing import Holder, SharedReader, step_share_of
 from gossamer.training.spec.run_spec import RunSpec
@@ -24,6 +24,7 @@ from gossamer.training.spec.step_plan import StepPlan
 
 TRANSIT_S = 0.5
 """The typical age of a heartbeat when it arrives."""
+DIGEST_DIGITS = 16
 
 log = structlog.get_logger()
 
@@ -33,13 +34,17 @@ def _claim_of(reader: SharedReader) -> DataClaim:
     return DataClaim(digest=state.digest, sequences=reader.count, read=state.read, positions=state.positions)
 
 
+def own_reading(claim: DataClaim) -> OwnReading:
+    return OwnReading(claim.digest.hex()[:DIGEST_DIGITS], claim.read / claim.sequences)
+
+
 def _present(contact: Contact) -> list[Member]:
     """Return the other members. Suspect ones count, because every member is suspect until its second heartbeat."""
     return [
         member
         for member in contact.members.members(trio.current_time())
         if member.state in ("alive", "suspect")
-        and member.heartbeat.state != STUCK
+        and not has_failed(member.heartbeat)
         and not contact.reputation.is_blocked(member.peer)
     ]
 
@@ -61,7 +66,10 @@ class DataSharing:
         spec: RunSpec,
         epochs_allowed: float,
         is_on_chain: Callable[[bytes], bool],
+        is_missing: Callable[[PeerId], bool] = lambda peer: False,
     ) -> None:
+        """``is_missing`` selects the members whose steps do not reach the model. What they read counts as unread."""
+        self._is_missing = is_missing
         self._is_on_chain = is_on_chain
         self._unconfirmed: dict[PeerId, Heartbeat] = {}
         """Reports from members whose head this node lacks. Their branch may be dropped, and its data be unread."""
@@ -87,7 +95,7 @@ class DataSharing:
 
     def on_heartbeat(self, author: PeerId, beat: Heartbeat) -> None:
         self._unconfirmed.pop(author, None)
-        if not (claim := self._same_data(beat)) or beat.state == STUCK:
+        if not (claim := self._same_data(beat)) or has_failed(beat) or self._is_missing(author):
             return
         # The head of a member that has left may be older than the retained records.
         if beat.leaving or self._is_on_chain(beat.head):
@@ -109,7 +117,7 @@ class DataSharing:
         holders = [
             Holder(member.peer, member.heartbeat.steps_per_s * self._batch, member.unheard_s + TRANSIT_S)
             for member in members
-            if self._same_data(member.heartbeat) and not member.overdue
+            if self._same_data(member.heartbeat) and not (member.overdue or self._is_missing(member.peer))
         ]
         self._reader.divide(own.steps_per_s * self._batch if own else 0.0, holders)
         others = [(claim.digest, claim.sequences) for member in members if (claim := member.heartbeat.data)]
@@ -144,7 +152,7 @@ class DataSharing:
         """Return the reports of each data set's holders, including former ones."""
         claims = defaultdict(list, {self.digest: [self.claim()]})
         for member in self._contact.members.members(trio.current_time()):
-            if claim := member.heartbeat.data:
+            if (claim := member.heartbeat.data) and not self._is_missing(member.peer):
                 claims[claim.digest].append(claim)
         return claims
 
@@ -156,6 +164,7 @@ class DataSharing:
             sequences=self._reader.count,
             tokens=self._reader.tokens,
             epochs=self.epochs_read()[self.digest],
+            own=own_reading(self.claim()),
             members=1
             + sum(self._same_data(member.heartbeat) is not None for member in _present(self._contact)),
             step_share=self.step_share,

@@ -26,7 +26,7 @@ def run_result(
     """
     unit, members = spec.model.unit, _parts(history)
     tokens = sum(member.tokens or 0 for member in members)
-    own_tokens = _merged_tokens(history, history.own_peer) or 0
+    own_tokens = history.merged_tokens_of(history.own_peer) or 0
     trained_s = alone_s = None
     if history.timed_tokens and 0 < own_tokens < tokens:
         trained_s, alone_s = (
@@ -263,17 +263,11 @@ def _parts(history: RunHistory) -> list[MemberPart]:
             peer=peer,
             label=history.label(peer),
             epsilon=history.epsilon_of(peer),
-            tokens=_merged_tokens(history, peer),
+            tokens=history.merged_tokens_of(peer),
             share=shares[peer],
         )
         for peer in sorted(shares, key=lambda peer: (peer != history.own_peer, -shares[peer], peer))
     ]
-
-
-def _merged_tokens(history: RunHistory, peer: str) -> int | None:
-    """Where merge records count tokens, leave out those that never reached the model."""
-    counted = history.counter.current.tokens.get(peer)
-    return history.tokens_of(peer) if counted is None else round(counted * history.counter.kept_share(peer))
 
 
 def _members_text(members: list[MemberPart], history: RunHistory, unit: str, own: str) -> str:

@@ -298,6 +298,7 @@ class News(Message, frozen=True):
     problems: list[str] = []
     stepping: list[MemberStep] = []
     positions: list[MemberPosition] = []
+    lacks_seat: bool = False
 
     @classmethod
     def of(cls, status: NodeStatus) -> News:

@@ -71,8 +71,16 @@ class Checkpointer:
         self._interval_s = CHECKPOINT_S_MIN
         self.resumed: Checkpoint | None = None
         """The checkpoint that training resumed from, without its state, which is larger than the model."""
-        self.problem = ""
-        """User-facing reason why the last attempt failed; empty if it succeeded."""
+        self._error: OSError | None = None
+
+    @property
+    def failure(self) -> str:
+        """Why the last attempt failed; empty if it succeeded."""
+        return f"checkpoint failed: {self._error.strerror}" if self._error else ""
+
+    @property
+    def problem(self) -> str:
+        return f"{self.failure}; {runtime_fix_for(self._error)}" if self._error else ""
 
     async def resume(self) -> bool:
         """Load the newest usable checkpoint into the trainer, and return whether there was one.
@@ -145,14 +153,17 @@ class Checkpointer:
                 log.debug("no checkpoint", reason=error.what)
                 return
             except OSError as error:
-                self.problem = (
-                    f"checkpoint failed: {error.strerror}; {runtime_fix_for(error)}; training continues"
-                )
-                log.warning("problem", text=self.problem)
+                self._fail(error)
             else:
-                self.problem = ""
+                self._error = None
                 await self._on_saved(based_on)
             self._interval_s = max(CHECKPOINT_S_MIN, (trio.current_time() - self._begun_s) / SHARE_MAX)
+
+    def _fail(self, error: OSError) -> None:
+        """Keep a copy of ``error``, whose traceback would keep the checkpoint in memory."""
+        before, self._error = self.problem, OSError(error.errno, error.strerror, error.filename)
+        if self.problem != before:
+            log.warning("problem", text=self.problem)
 
     async def _write_freeing_space(self) -> bytes:
         while True:

@@ -88,6 +88,8 @@ class BuiltinDriver:
                     self._node.phase = Phase.MERGING
                     await self._trainer.pause()
                     await trio.sleep(CATCH_UP_POLL_S)
+                case Train() | AwaitFinalMerge() if not is_over and self._mode.merger.is_ending:
+                    await self._wait_for_end()
                 case Train() if not is_over and self._awaits_weights():
                     await self._wait_for_weights()
                 case Train() | AwaitFinalMerge() if self._mode.awaits_repair:
@@ -115,6 +117,16 @@ class BuiltinDriver:
     def _keeps_training(self) -> bool:
         return self._mode.pace.keeps_training() and not self._trainer.has_spent_budget
 
+    async def _wait_for_end(self) -> None:
+        """Take no steps that the final merge would lack. A rival's end includes only what this side has merged."""
+        merger, progress = self._mode.merger, self._mode.merge_host.progress
+        self._node.phase = Phase.MERGING
+        await self._trainer.pause()
+        has_rest = progress.has_unmerged_steps and not (merger.in_progress or progress.merges_missed)
+        if has_rest and merger.rivals.end_the_run():
+            merger.merge_now()
+        await trio.sleep(CATCH_UP_POLL_S)
+
     async def _pause(self) -> None:
         """End the trainer after a checkpoint, and wait until the supervisor has started the next one."""
         node, mode, trainer = self._node, self._mode, self._trainer
@@ -124,6 +136,9 @@ class BuiltinDriver:
         node.forget_speed()
         node.publish_heartbeat()
         await mode.checkpointer.take()
+        while mode.rescue.is_needed and node.pause.is_wanted and not node.is_stopping:
+            node.phase = Phase.PAUSED
+            await trio.sleep(COMPANY_POLL_S)  # Only a running trainer can write the checkpoint of its steps.
         if node.pause.is_wanted and not node.is_stopping:
             await trainer.repeated(trainer.release)
             is_last = paused_members(node) >= set(node.contact.swarm.alive())
@@ -302,14 +317,18 @@ class ProgramDriver:
 
     def status(self, common: NodeStatus, members: Sequence[Member]) -> NodeStatus:
         status = build_status(self._mode, common, members, self._phase_of)
+        if self._node.lacks_seat and status.phase == Phase.TRAINING:
+            status = replace(status, phase=Phase.WAITING)
         return replace(status, steps_total=0, remaining_s=None, logged={**self._program.logged})
 
     def _phase_of(self, beat: Heartbeat) -> str | None:
-        return "idle" if Signals.read(self._node.spec, beat).idle else None
+        if Signals.read(self._node.spec, beat).idle:
+            return "idle"
+        return "waiting" if beat.state == SEATLESS else None
 
     def learning_problem(self) -> str:
         node = self._node
-        stalled_s = trio.current_time() - node.stepped_s
+        stalled_s = 0.0 if node.lacks_seat else trio.current_time() - node.stepped_s
         if node.phase == Phase.TRAINING and stalled_s > max(
             STALL_REPORTED_S, STALL_REPORTED_STEPS * self._program.step_s
         ):

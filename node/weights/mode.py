@@ -18,7 +18,7 @@ from gossamer.common.formatting import duration
 from gossamer.gossip.blobs.push import BlobPusher
 from gossamer.gossip.membership.members import HEARTBEAT_S_MIN, Member
 from gossamer.gossip.membership.messages import Heartbeat
-from gossamer.gossip.membership.states import BEHIND, STALE, STUCK
+from gossamer.gossip.membership.states import BEHIND, STALE, STUCK, UNWRITABLE
 from gossamer.gossip.merge.history.chain import MergeChain
 from gossamer.gossip.merge.history.rivals import Rivals
 from gossamer.gossip.merge.merger import Merger
@@ -71,14 +71,16 @@ from gossamer.node.weights.merging.slow_merges import SlowMerges
 from gossamer.node.weights.merging.tracker import MergeTracker
 from gossamer.node.weights.merging.values import MergeValues
 from gossamer.node.weights.pacing.adaptive import AdaptivePace
+from gossamer.node.weights.pacing.arrivals import Arrivals
 from gossamer.node.weights.pacing.fixed import FixedPace
 from gossamer.node.weights.pacing.intervals import MergeTraffic
 from gossamer.node.weights.pacing.open_ended import OpenEndedPace
 from gossamer.node.weights.pacing.pace import Pace
 from gossamer.node.weights.pacing.pauses import is_behind
 from gossamer.node.weights.pacing.schedule import Exchange, Finished, NodeSchedule, Train
+from gossamer.node.weights.rescue import Rescue
 from gossamer.node.weights.seats import Seats
-from gossamer.node.weights.standby import StandbyMembers
+from gossamer.node.weights.standby import LAST_STEPS, StandbyMembers
 from gossamer.node.weights.volunteering import Volunteering
 from gossamer.p2p.transport import PeerId
 from gossamer.training.layout import ParameterLayout
@@ -157,6 +159,7 @@ class WeightsMode:
             Evaluator(trainer, node.options.measures) if isinstance(trainer, BuiltinHandle) else None
         )
         self.recorder = CurveRecorder(trainer, self.evaluator, runtime, node.write_budget)
+        self.arrivals = Arrivals(self._contact, spec.model_shards)
         self.sharing: DataSharing | None = None
         self.share_data()
         schedule = Schedule.of(spec)
@@ -181,6 +184,7 @@ class WeightsMode:
             on_saved=self._checkpoint_saved,
             free_space=self._free_space,
         )
+        self.rescue = Rescue(node, trainer, self.checkpointer, self.merge_host.progress)
         node.blob_server.is_catching_up = partial(is_behind, node)
         self.driver = build_driver(self)
 
@@ -188,7 +192,12 @@ class WeightsMode:
         """Begin to divide the data with the others. After a pause, it may be new or have changed."""
         if (reader := self.trainer.reader) and (self.sharing is None or self.sharing.digest != reader.digest):
             self.sharing = DataSharing(
-                self._contact, reader, self.node.spec, self.node.options.small_data_epochs, self._is_on_chain
+                self._contact,
+                reader,
+                self.node.spec,
+                self.node.options.small_data_epochs,
+                self._is_on_chain,
+                self.arrivals.is_missing,
             )
             for member in self._contact.members.members(trio.current_time()):
                 self.sharing.on_heartbeat(member.peer, member.heartbeat)
@@ -282,12 +291,19 @@ class WeightsMode:
 
     def _build_pace(self, shape: MergeShape) -> Pace:
         if isinstance(self.trainer, ProgramHandle):
-            return OpenEndedPace(self.node, self.trainer, self.schedule, shape, is_stale=lambda: False)
+            return OpenEndedPace(
+                self.node, self.trainer, self.schedule, shape, self.arrivals, is_stale=lambda: False
+            )
         if self.rules.adaptive:
             return AdaptivePace(
-                self.node, self.trainer, self.schedule, shape, lambda: self.volunteering.is_stale
+                self.node,
+                self.trainer,
+                self.schedule,
+                shape,
+                self.arrivals,
+                lambda: self.volunteering.is_stale,
             )
-        return FixedPace(self.node, self.trainer, self.schedule)
+        return FixedPace(self.node, self.trainer, self.schedule, self.arrivals)
 
     # --- commands and status ----------------------------------------------------------------------------------
 
@@ -362,7 +378,11 @@ class WeightsMode:
         return sum(MergeTraffic.of(self.shape, members=members))
 
     def unshared_work(self) -> str:
-        return self.standby.unshared
+        is_lost = self.standby.unshared == LAST_STEPS and self.rescue.unsaved_steps
+        return "" if is_lost else self.standby.unshared
+
+    def save_failure(self) -> GossamerError | None:
+        return self.rescue.failure
 
     def merge_chain(self) -> MergeChain | None:
         return self.merger.chain
@@ -502,11 +522,11 @@ class WeightsMode:
                 nursery.cancel_scope.cancel()
         if not is_merged:
             log.warning(
-                "the last steps are only in this node's checkpoint",
+                "the last steps were not merged",
                 why=self.merger.waiting
                 or self.merger.problem
                 or f"a merge takes longer than {duration(timeout_s)}",
-                fix="to get these weights: gossamer export --which live --out PATH",
+                fix="the node now saves them, and merges them after its next start: gossamer run",
             )
 
     async def _checkpoint_soon(self) -> None:
@@ -516,6 +536,8 @@ class WeightsMode:
     async def persist(self) -> None:
         self.merger.close()
         await self.driver.persist()
+        if not self.has_final_merge():
+            await self.rescue.run()
         await self.branches.persist()
         await self.volunteering.persist()
 
@@ -532,6 +554,7 @@ class WeightsMode:
         self.node.publish_heartbeat()
         self.node.changed.notify()
         if (adopted := self.merger.chain.get(self.merge_host.head)) is not None:
+            self.arrivals.merged(adopted.record, self.merger.non_voters.lapses, self.merger.rivals.members())
             self.defense.merged(adopted.record)
             self._follow_rollback(adopted.record)
         self._report_daily_costs()
@@ -643,6 +666,7 @@ class WeightsMode:
         return tokens > FAR_AHEAD_FACTOR * trainer.tokens
 
     def on_heartbeat(self, author: PeerId, beat: Heartbeat) -> None:
+        self.arrivals.on_heartbeat(author, beat)
         if self.sharing:
             self.sharing.on_heartbeat(author, beat)
         self.slow_merges.sample()
@@ -671,14 +695,15 @@ class WeightsMode:
         # After a sleep, steps and merges only seem to be overdue.
         if (self.merger.watchdog.is_stuck or hangs_unnoticed) and self.standby.awake_s > OVERDUE_S:
             return STUCK
-        # The others would not recognize a pause in this state.
-        return BEHIND if self.merger.lacks_weights and not self.node.is_resting else b""
+        if self.node.is_resting:
+            return b""  # The others would not recognize a pause in the remaining states.
+        return BEHIND if self.merger.lacks_weights else UNWRITABLE if self.merger.member.cannot_write else b""
 
     def heartbeat(self, common: Heartbeat) -> Heartbeat:
         departure, votes_to_stop = self.merger.departures.announced, self.early_stopping.votes_to_stop
         idle = isinstance(self.pace, OpenEndedPace) and self.pace.is_idle
         signals = Signals(departure=departure, votes_to_stop=votes_to_stop, idle=idle)
-        return replace(
+        beat = replace(
             signals.write(self.pace.heartbeat(self.early_stopping.requests.heartbeat(common))),
             head=self.merger.head,
             head_height=self.merger.head_height,
@@ -688,6 +713,8 @@ class WeightsMode:
             state=self._state() or common.state,
             votes=self.defense.own_votes(),
         )
+        self.arrivals.on_heartbeat(self._contact.local, beat)
+        return beat
 
 
 WeightsNode = Node[WeightsMode]

@@ -50,8 +50,7 @@ class Seats:
         )
 
     async def run(self) -> None:
-        # A user's program decides by itself when it trains.
-        while self._node.options.trains and not self._node.spec.is_custom:
+        while self._node.options.trains:
             self._update()
             await trio.sleep(TICK_S)
 

@@ -40,6 +40,7 @@ CATCH_UP_S_MAX = 120.0
 APART_S = 30.0
 """How long a node looks for the other members before it reports that it trains apart."""
 REMEMBERED_MAX = 16
+LAST_STEPS = "last steps"
 APART = (
     "no other member is reachable, so this node trains apart and may lack their latest merges. To build on each"
     " other's work, stay online between shifts: gossamer run --hours 22:00-07:00    or, on a machine that is always"
@@ -223,7 +224,7 @@ class StandbyMembers:
         if is_own and not any(self._holds(member.heartbeat, height) for member in members):
             return "latest merges"
         return (
-            "last steps"
+            LAST_STEPS
             if self._progress.has_unmerged_steps
             and not self._schedule.is_final(self._chain.current_round.point)
             else ""

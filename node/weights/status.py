@@ -19,6 +19,7 @@ from gossamer.node.estimates.time_remaining import (
     until_last_point,
 )
 from gossamer.node.peers.heartbeat_fields import is_keeper
+from gossamer.node.progress.data_sharing import own_reading
 from gossamer.node.status import NodeStatus, PeerStatus, Phase
 from gossamer.node.weights.mode import WeightsMode
 from gossamer.node.weights.pacing.adaptive import AdaptivePace
@@ -71,7 +72,7 @@ def _peer_status(
 ) -> PeerStatus:
     common = replace(common, is_keeper=is_keeper(member.heartbeat))
     if claim := member.heartbeat.data:
-        common = replace(common, epochs=epochs.get(claim.digest))
+        common = replace(common, epochs=epochs.get(claim.digest, 0.0), own_reading=own_reading(claim))
     phase = phase_of(member.heartbeat)
     return replace(common, phase=phase) if phase and member.state == "alive" else common
 
@@ -80,6 +81,7 @@ def list_problems(mode: WeightsMode, learning_problem: str, left_out_advice: str
     if mode.node.contact.reputation.pause_reason:
         return mode.node.contact.problems()
     return [
+        mode.rescue.problem,
         "" if mode.has_final_merge() else mode.seats.problem,
         mode.volunteering.problem,
         _absent_share_problem(mode),
@@ -95,6 +97,7 @@ def list_problems(mode: WeightsMode, learning_problem: str, left_out_advice: str
         mode.pace.problem,
         _left_out_problem(mode.merge_host.progress.merges_missed, left_out_advice),
         mode.merger.member.problem or _waiting_problem(mode) or mode.merger.warning,
+        "" if mode.has_final_merge() else mode.arrivals.problem,
         mode.merges.problem,
         mode.standby.problem,
         mode.checkpointer.problem,
@@ -116,8 +119,8 @@ def _absent_share_problem(mode: WeightsMode) -> str:
     last = max(shares.absent, key=lambda each: each.until_s)
     left_s = max(0.0, last.until_s - mode.node.runtime.wall_time_s())
     return (
-        f"the run waits up to {duration(left_s)} for member {last.reader[-8:]}, which is offline or paused and has read"
-        f" {last.done:.0%} of its share of the data. To end without the rest: gossamer finish"
+        f"the run waits up to {duration(left_s)} for member {last.reader[-8:]}, which is offline, paused or"
+        f" failing and has read {last.done:.0%} of its share of the data. To end without the rest: gossamer finish"
     )
 
 

@@ -8,6 +8,7 @@ import sys
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
 
 import pytest
 import torch
@@ -111,6 +112,30 @@ def test_alone_a_loop_trains_as_without_gossamer_through_interruptions_and_the_d
     out = home / "out.safetensors"
     assert main(["export", "--home", str(home), "--out", str(out)]) == 0
     torch.testing.assert_close(load_file(out), dict(loop.model.state_dict()), check_dtype=False)
+
+
+def test_a_loop_waits_while_its_node_has_no_seat(homes, warnings, tmp_path, monkeypatch, fresh_interpreters):
+    crowded, loop, is_seated_again = tmp_path / "crowded", Loop(0), threading.Event()
+    monkeypatch.setenv("CROWDED_FILE", str(crowded))
+    monkeypatch.setenv("PYTHONPATH", str(Path(__file__).with_name("crowded")), prepend=os.pathsep)
+
+    def take_the_seat_for_a_while():
+        try:
+            crowded.touch()
+            wait_until(lambda: any("has no seat" in warning for warning in warnings))
+            steps = loop.steps
+            time.sleep(1)
+            return loop.steps - steps, status(homes[0])["phase"]
+        finally:
+            crowded.unlink()
+            is_seated_again.set()
+
+    with loop.swarm("seats", homes[0]), ThreadPoolExecutor(1) as pool:
+        seatless = pool.submit(take_the_seat_for_a_while)
+        loop.train_until(is_seated_again.is_set)
+        loop.train(3)
+        steps, phase = seatless.result()
+    assert (steps <= 1, phase) == (True, "waiting")
 
 
 def test_a_new_run_is_open_only_on_request(homes, warnings):

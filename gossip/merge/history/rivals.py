@@ -7,9 +7,9 @@ import trio
 
 from gossamer.gossip.membership.swarm import Swarm
 from gossamer.gossip.merge.history.chain import MergeChain
-from gossamer.gossip.merge.messages import BranchHead
+from gossamer.gossip.merge.messages import BranchHead, Combination
 from gossamer.gossip.merge.rules.blob_sizes import MergeShape
-from gossamer.gossip.merge.rules.combination import refuses
+from gossamer.gossip.merge.rules.combination import combined_point, refuses
 from gossamer.gossip.merge.rules.fork_choice import contains
 from gossamer.gossip.merge.timeouts import ABSENT_PERIODS
 from gossamer.gossip.notifier import ChangeNotifier
@@ -41,6 +41,8 @@ class Rivals:
         self._rivals: dict[PeerId, _Rival] = {}
         self._held = b"", 0.0
         """The head at which a merge was last held back, and since when."""
+        self._ending_s: float | None = None
+        """Since when a rival branch has been about to end the run."""
         self.is_fetching = False
         """True while this node fetches a branch that it will probably move to, or defer to."""
         self.found = ChangeNotifier()
@@ -94,6 +96,22 @@ class Rivals:
             branches.setdefault(rival.head.record, (rival.head, []))[1].append(peer)
         # A later head of the same branch makes the earlier ones unnecessary.
         return sorted(branches.values(), key=lambda branch: -branch[0].height)
+
+    def end_the_run(self) -> bool:
+        """Return whether the combination with a rival's final merge will end the run here too, for a bounded time.
+
+        A stranger's word is not enough, because a forged end would keep this node from training.
+        """
+        own, rules = self._chain.current_round.head, self._rules
+        combinations = (Combination(branch=rival.head, kept="both") for rival in self._current().values())
+        if rules.distrusts_branches or not any(
+            rules.is_last_point(combined_point(own, each, rules)) for each in combinations
+        ):
+            self._ending_s = None
+            return False
+        if self._ending_s is None:
+            self._ending_s = trio.current_time()
+        return trio.current_time() < self._ending_s + LONG_HOLD_FACTOR * self._hold_s
 
     def holds_back(self) -> bool:
         """Return whether a merge that is due should wait. Healing might never end if both branches kept growing."""

@@ -122,6 +122,8 @@ class MergeMember:
         """The parent of the last round in which this node has contributed, or has declined to."""
         self.problem = ""
         """User-facing reason why this node cannot vote or contribute. Cleared when the chain is extended."""
+        self.cannot_write = False
+        """True if the disk has refused a part of the current round."""
 
     async def load(self) -> None:
         """Load the acceptor state. Call this after loading the chain."""
@@ -224,6 +226,7 @@ class MergeMember:
         except GossamerError as error:
             raise CallRefused("failed", error.what) from error
         except OSError as error:
+            self.cannot_write = True
             self.problem = (
                 f"this node cannot vote on merges: its promise was not written to disk ({error.strerror})"
             )
@@ -260,6 +263,7 @@ class MergeMember:
         try:
             return MergeOffer(contribution=await self._step.contribute(round_, request.point), accepted=reply)
         except (GossamerError, OSError) as error:
+            self.cannot_write |= isinstance(error, OSError)
             if isinstance(error, OSError) or not error.is_routine:
                 self.problem = f"this node votes but contributes nothing: {error}"
             return MergeOffer(contribution=None, accepted=reply)

@@ -27,6 +27,7 @@ from gossamer.gossip.merge.messages import (
     MergeResults,
     SignedContribution,
 )
+from gossamer.gossip.merge.paxos.proposer import CALLS_MAX
 from gossamer.gossip.merge.rounds.combiner import Combiner
 from gossamer.gossip.merge.rounds.offers import Offers
 from gossamer.gossip.merge.rules.record import (
@@ -65,6 +66,8 @@ class OuterStep:
         """The largest contribution in the current plan. In a closing merge, it may exceed this node's own."""
         self._offered_at = 0
         """The merge point for which this node took its latest snapshot."""
+        self._last_round: bytes | None = None
+        """The parent of the round, if its latest call that this node has followed was for the final merge."""
         self.adopted = context.chain.head
         """Hash of the record that the live weights are based on."""
         self._adoption = ChangeNotifier()
@@ -75,6 +78,7 @@ class OuterStep:
             moved = self._shape.partitions_to_merge(round_.point, point, height=round_.height)
             if not self.has_contributed and not await self._offers.takes_part(point, moved):
                 return None
+            self._last_round = round_.parent if self._shape.rules.is_last_point(point) else None
             # A contribution must be based on the latest global weights.
             with trio.move_on_after(self._adoption_wait_s(round_)):
                 while self.adopted != self._chain.head:
@@ -96,6 +100,8 @@ class OuterStep:
         is_newcomer = self._shape.rules.earns_vote and self._swarm.local not in round_.members
         if is_newcomer and all(map(self._host.blobs.holds, round_.results)):
             return max(ADOPTED_WAIT_S, self._timeouts.call_s() / 2)
+        if self.is_called_for_last:  # No later merge would have its steps. The repeated calls share the wait.
+            return max(ADOPTED_WAIT_S, self._timeouts.call_s() / CALLS_MAX)
         return ADOPTED_WAIT_S
 
     async def sum(self, round_: MergeRound, plan: MergePlan) -> MergeResults:
@@ -167,6 +173,10 @@ class OuterStep:
     def has_contributed(self) -> bool:
         """True if this node has contributed to the current round."""
         return bool(self._contributions.get(self._chain.head))
+
+    @property
+    def is_called_for_last(self) -> bool:
+        return self._last_round == self._chain.head
 
     def can_close(self) -> bool:
         """Return False if this node's contribution to the current round is too old and coarse for the final merge."""

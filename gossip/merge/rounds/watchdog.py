@@ -2,12 +2,10 @@
 
 import math
 
-import structlog
 import trio
 
 from gossamer.gossip.merge.context import MergeContext
 from gossamer.gossip.merge.history.non_voters import refusal_text
-from gossamer.gossip.merge.messages import MergeRecord
 from gossamer.gossip.merge.paxos.proposer_rotation import ProposerRotation
 from gossamer.gossip.merge.paxos.waiting import NAMED_MAX
 from gossamer.gossip.merge.rounds.adopter import Adopter
@@ -18,8 +16,6 @@ from gossamer.p2p.transport import PeerId
 OVERDUE_S, OVERDUE_TURNS = 120.0, 2.0
 """A merge is overdue after this time, or after this many of a proposer's turns if merges are large."""
 POLL_S, HUNG_S = 10.0, 30.0
-
-log = structlog.get_logger()
 
 
 class Watchdog:
@@ -32,7 +28,6 @@ class Watchdog:
         adopter: Adopter,
     ) -> None:
         self._swarm = context.swarm
-        self._rules = context.shape.rules
         self._chain = context.chain
         self._timeouts = context.timeouts
         self._non_voters = context.non_voters
@@ -48,8 +43,6 @@ class Watchdog:
         """When this node last held its merges back on purpose, was downloading a state, or woke up."""
         self.were_away: set[PeerId] = set()
         """The voters that an outage, of theirs or of this node, may have kept out of a record of the current round."""
-        self._left_out: dict[PeerId, str] = {}
-        """The live members without which merges have gone on, and the codes of their failures."""
 
     @property
     def undisturbed_s(self) -> float:
@@ -117,21 +110,13 @@ class Watchdog:
     def _is_hung(self) -> bool:
         return trio.current_time() > self._probed_s + HUNG_S
 
-    def decided(self, record: MergeRecord) -> None:
-        """Call this before the lapses of the round are forgotten."""
+    def decided(self) -> None:
         self.were_away.clear()
-        alive = set(self._swarm.alive()) - {self._swarm.local}
-        for peer, lapse in self._non_voters.lapses.items():
-            if peer in record.absent and peer in alive and peer not in self._left_out:
-                self._left_out[peer] = lapse.code
-                log.warning("problem", text=self._left_out_text({peer: lapse.code}))
-        still_out = alive.difference(each.peer for each in record.contributors)
-        self._left_out = {peer: code for peer, code in self._left_out.items() if peer in still_out}
 
     @property
     def problem(self) -> str:
         if not self.is_overdue:
-            return self._left_out_text(self._left_out) if self._left_out and not self._is_over() else ""
+            return ""
         height = self._chain.current_round.height
         if self._step.adopted != self._chain.head and not all(
             map(self._blobs.holds, self._adopter.downloading)
@@ -145,12 +130,6 @@ class Watchdog:
         codes = self._turns.refusals | {peer: each.code for peer, each in self._non_voters.lapses.items()}
         why = self._describe(codes) or self._turns.failure or "no attempt has ended yet"
         return f"merge {height} is overdue: {why}. List the members: gossamer peers"
-
-    def _is_over(self) -> bool:
-        return self._rules.is_last_point(self._chain.current_round.point)
-
-    def _left_out_text(self, codes: dict[PeerId, str]) -> str:
-        return f"{self._describe(codes)}, so merges go on without it. On that machine, run: gossamer status"
 
     def _describe(self, codes: dict[PeerId, str]) -> str:
         return "; ".join(

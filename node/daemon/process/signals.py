@@ -2,6 +2,8 @@
 
 from typing import Literal
 
+STOP_S_MAX = 1800
+"""A node bounds its own stop. Its closing merge may take five minutes, and the largest model's checkpoint longer."""
 DEBOUNCE_S = 1.0
 """Signals within this time count as one. GNU timeout sends two at once, and a closing terminal sends several."""
 

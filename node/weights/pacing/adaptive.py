@@ -31,6 +31,7 @@ from gossamer.node.progress.data_sharing import readings_of
 from gossamer.node.progress.deadline import short_decay_s
 from gossamer.node.status import PaceStatus
 from gossamer.node.trainer.handle import TrainerHandle
+from gossamer.node.weights.pacing.arrivals import Arrivals
 from gossamer.node.weights.pacing.delay_warnings import DelayWarnings
 from gossamer.node.weights.pacing.disk_pace import DiskPace
 from gossamer.node.weights.pacing.epoch_limit import EpochLimit
@@ -87,8 +88,10 @@ class AdaptivePace:
         trainer: TrainerHandle,
         schedule: NodeSchedule,
         shape: MergeShape,
+        arrivals: Arrivals,
         is_stale: Callable[[], bool],
     ) -> None:
+        self._arrivals = arrivals
         self._is_stale = is_stale
         self._node = node
         self._contact = node.contact
@@ -180,10 +183,12 @@ class AdaptivePace:
             if beat.pace is not UNSET and beat.head_height >= self._rewound_height():
                 speed = beat.steps_per_s and max(beat.steps_per_s, self.imposed_steps_per_s)
                 step = beat.step + beat.pace.steps_skipped + speed * age_s
-                members[peer] = MemberPace(
-                    MemberProgress(step, total, beat.steps_per_s), beat.pace.interval_s, self._step_parts
-                )
+                progress = MemberProgress(step, total, beat.steps_per_s)
+                members[peer] = self._pace_of(peer, progress, beat.pace.interval_s)
         return members
+
+    def _pace_of(self, peer: PeerId, progress: MemberProgress, interval_s: float) -> MemberPace:
+        return MemberPace(progress, interval_s, self._step_parts, self._arrivals.is_missing(peer))
 
     def _rewound_height(self) -> int:
         """Return the height of the last rollback that took the schedule back. Earlier progress is void."""
@@ -200,10 +205,10 @@ class AdaptivePace:
         return "this node" if peer == self._contact.local else f"member {peer[-8:]}"
 
     def _own(self) -> MemberPace:
-        return MemberPace(self._own_progress(), self._own_interval().seconds, self._step_parts)
+        return self._pace_of(self._contact.local, self._own_progress(), self._own_interval().seconds)
 
     def _own_steps(self) -> MemberPace:
-        return MemberPace(self._own_progress(), interval_s=0.0, step_parts=self._step_parts)
+        return self._pace_of(self._contact.local, self._own_progress(), interval_s=0.0)
 
     def _own_step_s(self) -> float:
         return self._own_steps().step_s

@@ -9,6 +9,7 @@ from gossamer.gossip.merge.merger import Merger
 from gossamer.node.mode import Mode
 from gossamer.node.node import Node
 from gossamer.node.trainer.handle import TrainerHandle
+from gossamer.node.weights.pacing.arrivals import Arrivals
 from gossamer.node.weights.pacing.pace import IDLE_WAIT_S, AdoptedMerges
 from gossamer.node.weights.pacing.pauses import counted_heartbeats, paused_members
 from gossamer.node.weights.pacing.schedule import MemberProgress, MergeWatch, NodeSchedule, has_stragglers
@@ -25,7 +26,10 @@ class FixedPace(FullParticipation):
     pauses_between_steps = False
     problem = ""
 
-    def __init__(self, node: Node[Mode], trainer: TrainerHandle, schedule: NodeSchedule) -> None:
+    def __init__(
+        self, node: Node[Mode], trainer: TrainerHandle, schedule: NodeSchedule, arrivals: Arrivals
+    ) -> None:
+        self._arrivals = arrivals
         self._node = node
         self._trainer = trainer
         self._schedule = schedule
@@ -63,7 +67,8 @@ class FixedPace(FullParticipation):
     def _progress(self, without: PeerId | None = None) -> list[MemberProgress]:
         """Return the progress of this node, followed by that of every other live member except ``without``.
 
-        Paused members are left out. If that leaves none, ``without`` counts after all, or else this node.
+        Paused members are left out. If that leaves none, ``without`` counts after all, or else this node. A member
+        whose steps do not reach the model is never ahead of this node.
         """
         own = MemberProgress(self._trainer.step, self._schedule.steps_total, self._node.steps_per_s)
         others = {
@@ -71,6 +76,8 @@ class FixedPace(FullParticipation):
             for peer, beat, age_s in counted_heartbeats(self._node)
             if not is_paused(beat)
         }
+        for peer in filter(self._arrivals.is_missing, others):
+            others[peer] = others[peer]._replace(step=min(others[peer].step, own.step))
         rest = [progress for peer, progress in others.items() if peer != without]
         return (rest or [*others.values()] or [own]) if self._node.is_resting else [own, *rest]
 

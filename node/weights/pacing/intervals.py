@@ -111,6 +111,8 @@ class MemberPace(NamedTuple):
     interval_s: float
     step_parts: int = 1
     """See ``step_parts``."""
+    is_missing: bool = False
+    """True if its steps do not reach the model, so that its progress does not count."""
 
     @property
     def step_s(self) -> float:
@@ -159,7 +161,8 @@ class SwarmPace:
     ) -> SwarmPace:
         """``newcomer`` is a member that the others do not count. It may be slow, but must arrive at their pace."""
         counted = {peer: member for peer, member in members.items() if peer != newcomer} or members
-        progress = limit(_middle([member.progress for member in counted.values()]))
+        arriving = [member for member in counted.values() if not member.is_missing] or counted.values()
+        progress = limit(_middle([member.progress for member in arriving]))
         majority_s = sorted(member.needed_s for member in counted.values())[len(counted) // 2]
         steps_s = _steps_s(every_steps, progress.steps_per_s, counted.values())
         tolerated_s = max(SLOW_S_MIN, SLOW_FACTOR * max(majority_s, steps_s))

@@ -77,6 +77,10 @@ class ProgramSessions:
         """True if a program is taking steps, so that its weights can be read at once."""
         return self.is_training and self._node.steps_per_s > 0
 
+    @property
+    def lacks_seat(self) -> bool:
+        return self._node.lacks_seat
+
     def training_members(self) -> list[str]:
         beats = self._heartbeats().items()
         others = [peer for peer, beat in beats if not Signals.read(self._node.spec, beat).idle]

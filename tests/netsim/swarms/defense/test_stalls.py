@@ -52,7 +52,7 @@ def test_pair_goes_on_without_a_full_disk_and_takes_it_back():
         assert "No space left" in str(sick.problems())
         disk.capacity_bytes = capacity
         await until(lambda: contributors(healthy) == 2, 60)
-        assert not healthy.mode.merger.warning
+        await until(lambda: not healthy.problems(), 10)
         assert not discarded_tokens_of(sick)
 
     run(script)
@@ -65,7 +65,7 @@ def test_pair_goes_on_without_a_hung_device():
         world.machines[1].compute.suspend()
         world.fault_free_since_s, before = None, height(world, 0)
         await until(lambda: height(world, 0) > before + 1, 200)
-        assert sick.contact.local[-8:] in healthy.mode.merger.warning
+        assert sick.contact.local[-8:] in healthy.mode.arrivals.problem
         await until(lambda: "the others go on without it" in sick.mode.merger.warning, 150)
 
     run(script)
