@@ -20,6 +20,7 @@ from gossamer.cli.inputs.run_ids import find_run
 from gossamer.cli.inputs.weights import (
     WEIGHTS_NAMES,
     model_kind,
+    print_choice,
 )
 from gossamer.cli.views.model_text import model_text
 from gossamer.common.errors import GossamerError
@@ -149,10 +150,11 @@ def sample(
     model as --model, the model answers PROMPT and stops at the end of its turn. Otherwise it continues PROMPT.
     """
     source.check(prompt)
-    which = model_kind(source.which or "live")
+    which = source.which and model_kind(source.which)
     answer = _sample_text(
         common, source, Sample(prompt=prompt, count=count, temperature=temperature, which=which, raw=raw)
     )
+    print_choice(common, which, answer.get("which"))
     if answer.get("question") and not prompt:
         common.hint(f"> {answer['question']}")
     common.print(answer, escape(model_text(answer["text"])))
@@ -227,21 +229,14 @@ def _open_model(common: CommandContext, source: ModelOptions, request: Chat) -> 
             model = _load_stored(common, source, home.remembered_run(), error)
         else:
             assert ready.which is not None
-            _print_choice(common, request, ready.which)
+            print_choice(common, request.which, ready.which)
             weights = WEIGHTS_NAMES[ready.which]
             yield lambda chat, show: _ask_node(common, chat, show), f"the running node's {weights}"
             return
     with contextlib.closing(model):
         model.format.context(request.context)
-        _print_choice(common, request, model.which)
+        print_choice(common, request.which, model.which)
         yield model.answer, source.model or f"{owner} {WEIGHTS_NAMES[str(model.which)]}"
-
-
-def _print_choice(common: CommandContext, request: Chat, which: str | None) -> None:
-    if request.which is None and which == "best":
-        common.hint(
-            "using the best merge, because the held-out loss has risen since; --which merged selects the last"
-        )
 
 
 def _check_node(common: CommandContext, request: Chat) -> ChatReply:

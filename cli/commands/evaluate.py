@@ -16,11 +16,14 @@ from gossamer.cli.custom_runs import refuse_custom_run
 from gossamer.cli.inputs.data_options import ColumnsOption
 from gossamer.cli.inputs.run_ids import StoredRun, check_is_current, find_run
 from gossamer.cli.inputs.weights import (
+    DEFAULT_HELP,
     MODEL_HELP,
     WEIGHTS_NAMES,
     ModelChoice,
     model_kind,
+    print_choice,
 )
+from gossamer.node.description.texts import unmerged_text
 from gossamer.node.home.config_file import load_config
 
 if TYPE_CHECKING:
@@ -78,7 +81,7 @@ def evaluate(
         ModelChoice | None,
         typer.Option(
             "--which",
-            help=f"{MODEL_HELP} Defaults to live or, with --data or --pairs, to the weights that an export has.",
+            help=f"{MODEL_HELP} {DEFAULT_HELP}",
         ),
     ] = None,
     bytes_max: Annotated[
@@ -101,16 +104,19 @@ def evaluate(
         return
     from gossamer.node.daemon.control.socket import Evaluate
 
-    request = Evaluate(which=model_kind(which or "live"), bytes_max=bytes_max)
+    request = Evaluate(which=which and model_kind(which), bytes_max=bytes_max)
     with common.activity("measuring the held-out loss"):
         ask = partial(common.request, "evaluate", request, timeout_s=WORK_TIMEOUT_S)
         answer = _of_run(common, run, ask, partial(_measure_stored, common, request))
     bits = f"{value:.4f} bits per byte, " if (value := answer.get("bits_per_byte")) else ""
     text = (
         f"loss  {answer['loss']:.4f} per {answer['unit']}, {bits}"
-        f"{WEIGHTS_NAMES[request.which]}, {answer['held_out_bytes']:,} held-out bytes"
+        f"{WEIGHTS_NAMES[answer['which']]}, {answer['held_out_bytes']:,} held-out bytes"
     )
+    print_choice(common, which, answer["which"])
     common.print(answer, text)
+    if behind := answer.get("behind"):
+        common.warn(f"warning  {unmerged_text(behind)}\nnewer    this node's own weights: add --which live")
 
 
 def _check_options(options: ScoreOptions, which: str | None, run: str | None) -> None:

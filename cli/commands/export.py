@@ -16,7 +16,7 @@ from gossamer.cli.common import CommandContext, path_option
 from gossamer.cli.custom_runs import custom_spec
 from gossamer.cli.inputs.run_ids import StoredRun, find_run
 from gossamer.cli.inputs.settings import data_settings
-from gossamer.cli.inputs.weights import WEIGHTS_HELP, WeightsChoice, weights_kind
+from gossamer.cli.inputs.weights import DEFAULT_HELP, WEIGHTS_HELP, WeightsChoice, weights_kind
 from gossamer.cli.views.advice import display_path
 from gossamer.common.coverage import apart_text, coverage_text
 from gossamer.common.errors import GossamerError
@@ -67,9 +67,7 @@ def export(
     ] = None,
     which: Annotated[
         WeightsChoice | None,
-        typer.Option(
-            "--which", help=f"{WEIGHTS_HELP} Defaults to the last merge, unless the best is clearly better."
-        ),
+        typer.Option("--which", help=f"{WEIGHTS_HELP} {DEFAULT_HELP}"),
     ] = None,
     merged: Annotated[
         bool,

@@ -11,7 +11,7 @@ import typer
 
 from gossamer.cli.common import path_option
 from gossamer.cli.inputs.run_ids import StoredRun
-from gossamer.cli.inputs.weights import MODEL_HELP, ModelChoice
+from gossamer.cli.inputs.weights import DEFAULT_HELP, MODEL_HELP, ModelChoice
 from gossamer.common.errors import GossamerError
 from gossamer.common.system import shell
 from gossamer.node.home.config import NodeConfig
@@ -45,8 +45,7 @@ class ModelOptions:
         ModelChoice | None,
         typer.Option(
             "--which",
-            help=f"{MODEL_HELP} `sample` defaults to live, and `chat` to the last merge, unless the best is clearly"
-            " better.",
+            help=f"{MODEL_HELP} {DEFAULT_HELP}",
         ),
     ] = None
     device: Annotated[

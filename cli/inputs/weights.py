@@ -2,6 +2,8 @@
 
 from typing import Literal
 
+from gossamer.cli.common import CommandContext
+
 WeightsChoice = Literal["merged", "live", "best", "anchor"]
 ModelChoice = Literal["merged", "live", "best", "base", "anchor"]
 
@@ -10,12 +12,25 @@ WEIGHTS_HELP = (
     " 'live' for this node's current weights."
 )
 MODEL_HELP = f"{WEIGHTS_HELP.removesuffix('.')}, 'base' for the model before the run."
+DEFAULT_HELP = "Defaults to the last merge, unless the best is clearly better."
 WEIGHTS_NAMES = {
     "anchor": "merged weights",
     "best": "best merge",
     "live": "live weights",
     "base": "base model",
 }
+
+
+def print_choice(common: CommandContext, asked: str | None, used: str | None) -> None:
+    """Say so if the default is not the last merge."""
+    if asked is None and used == "best":
+        common.hint(
+            "using the best merge, because the held-out loss has risen since; --which merged selects the last"
+        )
+    elif asked is None and used == "live":
+        common.hint(
+            "using this node's own weights, because it has no merge that `gossamer export` could write"
+        )
 
 
 def weights_kind(choice: WeightsChoice) -> Literal["anchor", "live", "best"]:

@@ -8,15 +8,16 @@ from types import NoneType
 from typing import Any
 
 import trio
+from msgspec.structs import replace
 from torch import Tensor
 
 from gossamer.common.errors import GossamerError
 from gossamer.node.daemon.control.socket import SendPart, Streamed
 from gossamer.node.daemon.model_access import ModelAccess
-from gossamer.node.mode import Mode, chosen_best_of
+from gossamer.node.daemon.run_model import read_weights
+from gossamer.node.mode import Mode
 from gossamer.node.model.answering import check_model_kind
 from gossamer.node.model.chat_request import Chat, ChatPart, ChatReply, Sample
-from gossamer.node.model.choosing import choose_weights
 from gossamer.node.model.requests import (
     AdvanceAnswer,
     BeginAnswer,
@@ -47,12 +48,10 @@ class TextGenerator:
 
     async def _stream_answer(self, request: Chat, context: int, send: SendPart) -> ChatReply:
         async with self._answers:
-            which, weights = await choose_weights(
-                request.which, chosen_best_of(self._node.mode), self._weights
-            )
+            which, weights = await read_weights(self._node, request.which)
             if not request.messages:
                 return ChatReply(context=context, which=which)
-            async with self._answer(request, which, weights) as (advance, dropped):
+            async with self._answer(request, which, weights.tensors) as (advance, dropped):
                 await send(ChatPart(dropped=dropped))
                 while True:
                     piece = await self._model.ask(advance, Generated)
@@ -60,23 +59,22 @@ class TextGenerator:
                     if piece.reply is not None:
                         return piece.reply
 
-    async def _weights(self, which: ModelKind) -> dict[str, Tensor]:
-        mode = self._node.mode
-        return await mode.initial_weights() if which == "base" else (await mode.weights(which)).tensors
-
     async def sample(self, request: Sample) -> dict[str, Any]:
         question = request.question(chats=self._model.facts.is_chat_run)
         async with self._answers:
-            weights = await self._weights(request.which)
+            which, weights = await read_weights(self._node, request.which)
             if question is None:
                 continuation = ContinueText(request.prompt, request.count, request.temperature)
-                generated = await self._model.ask(continuation, Generated, weights)
+                generated = await self._model.ask(continuation, Generated, weights.tensors)
             else:
-                generated = await self._answer_question(question, weights, request)
-        return {"text": generated.text, "cpu_s": generated.cpu_s, "question": question}
+                generated = await self._answer_question(
+                    question, weights.tensors, replace(request, which=which)
+                )
+        return {"text": generated.text, "cpu_s": generated.cpu_s, "question": question, "which": which}
 
     async def _answer_question(self, question: str, weights: dict[str, Tensor], request: Sample) -> Generated:
         """Return at most ``request.count`` bytes of the answer."""
+        assert request.which is not None
         chat = request.as_chat(question, self._node.spec.seed)
         text, cpu_s, reply = b"", 0.0, None
         async with self._answer(chat, request.which, weights) as (advance, _):

@@ -1,14 +1,13 @@
 """Control-socket handlers of a training node. Only evaluations and a raw ``sample`` pause training for long."""
 
 import dataclasses
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from functools import partial
 from pathlib import Path
 from typing import Any
 
 import trio
 from msgspec.structs import replace
-from torch import Tensor
 
 from gossamer.common.background import in_thread
 from gossamer.common.errors import GossamerError
@@ -30,16 +29,18 @@ from gossamer.node.daemon.control.socket import (
     Rollback,
     Score,
     VerifyLogs,
+    WaitSaved,
 )
 from gossamer.node.daemon.generation import TextGenerator
 from gossamer.node.daemon.lobby import Lobby
 from gossamer.node.daemon.model_access import ModelAccess
 from gossamer.node.daemon.monitoring.recorder import HistoryRecorder
 from gossamer.node.daemon.result_recorder import ResultRecorder
+from gossamer.node.daemon.run_model import default_best, read_weights
 from gossamer.node.downloads.progress import TimeLeft
 from gossamer.node.history.training_record import training_record
-from gossamer.node.mode import Mode, chosen_best_of
-from gossamer.node.model.choosing import choose_merge, choose_weights
+from gossamer.node.mode import Mode
+from gossamer.node.model.choosing import choose_merge
 from gossamer.node.model.export_request import Export
 from gossamer.node.model.requests import CompareBases, MeasureLoss, ScoreSample, WriteExport, evaluation_reply
 from gossamer.node.model.results import with_result
@@ -58,7 +59,6 @@ from gossamer.node.status import (
     MergeReport,
     NodeStatus,
     PauseStatus,
-    Phase,
 )
 from gossamer.p2p.identity.keys import is_peer_id
 from gossamer.p2p.transport import PeerId
@@ -67,7 +67,6 @@ from gossamer.training.inner.document_losses import BaseLosses, DocumentLosses
 from gossamer.training.inner.scoring.scorer import Scores
 from gossamer.training.spec.earlier import EarlierSpec
 
-AGREEMENT_S_MAX = 60.0
 MERGE_NOW_TIMEOUT_S = 120.0
 
 
@@ -104,6 +103,7 @@ class NodeHandlers(ContactHandlers):
     def handlers(self) -> dict[str, Handler]:
         return super().handlers() | {
             "start": self._lobby.start,
+            "wait_saved": self.wait_saved,
             "pause": self.pause,
             "resume": self.resume,
             "merge_now": self.merge_now,
@@ -140,6 +140,12 @@ class NodeHandlers(ContactHandlers):
         self._node.is_handing_over = True
         await super().hand_over(request)
         return {"settled": not waiting.cancelled_caught}
+
+    async def wait_saved(self, _: WaitSaved) -> dict[str, Any]:
+        if not self._node.is_stopping:
+            raise GossamerError("this node is not stopping", fix="stop it first: gossamer stop")
+        await self._node.wait_saved()
+        return {}
 
     async def pause(self, request: Pause) -> PauseStatus | None:
         check_trains(self._node.options.trains)
@@ -188,11 +194,9 @@ class NodeHandlers(ContactHandlers):
         return await self._mode.preview_merge(request.bytes_max)
 
     async def export(self, request: Export) -> dict[str, Any]:
-        if request.which is None and self._node.phase == Phase.FINISHED and not self._node.spec.one_byte:
-            with trio.move_on_after(AGREEMENT_S_MAX):  # The members may still be comparing their best merges.
-                await self._mode.wait_finished()
         if request.branch is None:
-            which, weights = await choose_merge(request.which, chosen_best_of(self._mode), self._mode.weights)
+            best = await default_best(self._node, request.which)
+            which, weights = await choose_merge(request.which, best, self._mode.weights)
             request, provenance = replace(request, which=which), self._mode.provenance(which)
         else:
             weights, provenance = await self._mode.kept_branch(request.branch)
@@ -212,29 +216,23 @@ class NodeHandlers(ContactHandlers):
         return await self._model.ask(write, dict[str, Any], weights.tensors)
 
     async def evaluate(self, request: Evaluate) -> dict[str, Any]:
-        weights = None if request.which == "base" else await self._mode.weights(request.which)
-        tensors = await self._mode.initial_weights() if weights is None else weights.tensors
-        losses = await self._model.ask(MeasureLoss(request.bytes_max), DocumentLosses, tensors)
-        if weights is not None and request.which != "live" and request.bytes_max is None:
+        which, weights = await read_weights(self._node, request.which)
+        behind = self._mode.provenance(which).behind if which == "anchor" else None
+        losses = await self._model.ask(MeasureLoss(request.bytes_max), DocumentLosses, weights.tensors)
+        if which in ("anchor", "best") and request.bytes_max is None:
             await self._results.record(weights)
-        return evaluation_reply(losses, self._model.facts, request.bytes_max)
+        return evaluation_reply(losses, self._model.facts, request.bytes_max, which, behind)
 
     async def score(self, request: Score) -> list[ScoreRow]:
         command = ScoreSample(await in_thread(Sample.read, Path(request.path)), request.context)
 
-        async def read(kind: ModelKind) -> Mapping[str, Tensor]:
-            return (
-                await self._mode.initial_weights()
-                if kind == "base"
-                else (await self._mode.weights(kind)).tensors
-            )
-
-        async def scored(kind: ModelKind, tensors: Mapping[str, Tensor]) -> Scored:
-            scores = await self._model.ask(command, Scores, tensors)
+        async def scored(which: ModelKind | None) -> Scored:
+            kind, weights = await read_weights(self._node, which)
+            scores = await self._model.ask(command, Scores, weights.tensors)
             return Scored(kind, self._model.facts.base_precision or "fp32", scores)
 
-        own = await scored(*await choose_weights(request.which, chosen_best_of(self._mode), read))
-        base = [] if own.model == "base" else [await scored("base", await read("base"))]
+        own = await scored(request.which)
+        base = [] if own.model == "base" else [await scored("base")]
         return await in_thread(score_rows, [*base, own])
 
     async def logs(self, _: GetLogs) -> list[LogStatus]:

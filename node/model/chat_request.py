@@ -39,7 +39,7 @@ class Chat(Params, frozen=True, omit_defaults=True):
 
 
 class Sample(Params, frozen=True, omit_defaults=True):
-    """``sample`` -> {text, cpu_s, question}: generate up to ``count`` bytes, and report the CPU time used.
+    """``sample`` -> {text, cpu_s, question, which}: generate up to ``count`` bytes, and report the CPU time used.
 
     In a run on conversations, ``text`` answers ``question``, which is ``prompt`` or a default. In other runs, or
     with ``raw``, it continues ``prompt`` and ``question`` is None.
@@ -48,7 +48,8 @@ class Sample(Params, frozen=True, omit_defaults=True):
     prompt: str = ""
     count: Annotated[int, Meta(ge=1, le=65536)] = 400
     temperature: Annotated[float, Meta(ge=0, le=10)] = 0.8
-    which: Literal["anchor", "live", "best", "base"] = "live"
+    which: Literal["anchor", "live", "best", "base"] | None = None
+    """None means the same as in ``Chat``."""
     raw: bool = False
 
     def question(self, *, chats: bool) -> str | None:

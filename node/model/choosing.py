@@ -25,13 +25,19 @@ async def choose_merge[T](
     return "anchor", await read("anchor")
 
 
+async def choose_trained[T](
+    which: WeightsKind | None, best: BestMerge | None, read: Callable[[WeightsKind], Awaitable[T]]
+) -> tuple[WeightsKind, T]:
+    """Like ``choose_merge``, but by default read the live weights if no merge is available."""
+    try:
+        return await choose_merge(which, best, read)
+    except GossamerError:
+        if which is not None:
+            raise
+    return "live", await read("live")
+
+
 async def choose_weights[T](
     which: ModelKind | None, best: BestMerge | None, read: Callable[[ModelKind], Awaitable[T]]
 ) -> tuple[ModelKind, T]:
-    """Like ``choose_merge``, but by default read the live weights if no merge is available."""
-    if which is not None:
-        return which, await read(which)
-    try:
-        return await choose_merge(None, best, read)
-    except GossamerError:
-        return "live", await read("live")
+    return (which, await read(which)) if which == "base" else await choose_trained(which, best, read)

@@ -40,7 +40,13 @@ class ModelFacts(msgspec.Struct, frozen=True, kw_only=True):
     unlearnable_tokens: tuple[str, ...] = ()
 
 
-def evaluation_reply(losses: DocumentLosses, facts: ModelFacts, bytes_max: int | None) -> dict[str, Any]:
+def evaluation_reply(
+    losses: DocumentLosses,
+    facts: ModelFacts,
+    bytes_max: int | None,
+    which: ModelKind,
+    behind: dict[str, int] | None = None,
+) -> dict[str, Any]:
     held_out_bytes = facts.held_out_bytes or 0
     return {
         "loss": losses.mean,
@@ -48,6 +54,8 @@ def evaluation_reply(losses: DocumentLosses, facts: ModelFacts, bytes_max: int |
         "unit": facts.unit,
         "held_out_bytes": min(held_out_bytes, bytes_max or held_out_bytes),
         "held_out_digest": facts.held_out_digest,
+        "which": which,
+        "behind": behind,
     }
 
 

@@ -2,6 +2,7 @@
 
 import time
 from contextlib import closing
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -11,6 +12,7 @@ from gossamer.node.home.config import NodeConfig
 from gossamer.node.home.folder import Home
 from gossamer.node.model.chat_models import LoadedModel, load_last_result, load_named
 from gossamer.node.model.chat_request import Sample
+from gossamer.node.model.choosing import choose_trained
 from gossamer.node.model.last_result import stored_initial_weights
 from gossamer.node.model.stored_weights import stored_weights
 from gossamer.node.runs.past_runs import PastRun
@@ -39,15 +41,19 @@ async def sample_stored(home: Home, run: PastRun, config: NodeConfig, request: S
     if not isinstance(spec.model, GptSpec):
         raise cannot_generate()
     layout = ParameterLayout.of(model := build_builtin_model(spec), spec.exchange.fragments)
-    if request.which == "base":
+    if (which := request.which) == "base":
         weights = await stored_initial_weights(
             home, run, None, layout, Identity.load(home.identity_file).peer
         )
     else:
-        weights = layout.views((await stored_weights(stored, layout, request.which))[0])
+        which, (values, _) = await choose_trained(
+            which, stored.chosen_best, partial(stored_weights, stored, layout)
+        )
+        weights = layout.views(values)
     continuer, began_s = byte_continuer(model, weights, spec.model.context, spec.seed), time.process_time()
     text = continuer.bytes_after(request.prompt.encode(), request.count, request.temperature)
-    return {"text": text.decode(errors="replace"), "cpu_s": time.process_time() - began_s, "question": None}
+    cpu_s = time.process_time() - began_s
+    return {"text": text.decode(errors="replace"), "cpu_s": cpu_s, "question": None, "which": which}
 
 
 def _sample(model: LoadedModel, request: Sample, context: int, seed: int, *, chats: bool) -> dict[str, Any]:
@@ -62,4 +68,4 @@ def _sample(model: LoadedModel, request: Sample, context: int, seed: int, *, cha
     else:
         answer = model.answer(request.as_chat(question, seed), lambda _: None).text
         text = answer.encode()[: request.count].decode(errors="ignore")
-    return {"text": text, "cpu_s": time.process_time() - began_s, "question": question}
+    return {"text": text, "cpu_s": time.process_time() - began_s, "question": question, "which": model.which}

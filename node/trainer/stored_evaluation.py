@@ -12,6 +12,7 @@ from gossamer.common.out_of_memory import explain_out_of_memory
 from gossamer.node.downloads.files import FOLDER
 from gossamer.node.home.config import NodeConfig
 from gossamer.node.home.folder import Home
+from gossamer.node.model.choosing import choose_trained
 from gossamer.node.model.last_result import stored_initial_weights, stored_pretrained
 from gossamer.node.model.requests import evaluation_reply
 from gossamer.node.model.service import facts_of
@@ -35,7 +36,7 @@ from gossamer.training.spec.models import HuggingFaceSpec
 
 
 async def evaluate_stored(
-    home: Home, run: PastRun, config: NodeConfig, which: ModelKind, bytes_max: int | None
+    home: Home, run: PastRun, config: NodeConfig, which: ModelKind | None, bytes_max: int | None
 ) -> dict[str, Any]:
     """Answer as a node would, and likewise store a merge's comparison with the base model. Raises GossamerError."""
     peer, stored = Identity.load(home.identity_file).peer, await StoredRun.open(home, run)
@@ -44,8 +45,10 @@ async def evaluate_stored(
     measure = partial(scorer.losses, bytes_max=bytes_max) if bytes_max else scorer.with_scores
     if which == "base":
         losses = measure(await stored_initial_weights(home, run, scorer.task, layout, peer))
-        return evaluation_reply(losses, facts, bytes_max)
-    values, provenance = await stored_weights(stored, layout, which)
+        return evaluation_reply(losses, facts, bytes_max, which)
+    which, (values, provenance) = await choose_trained(
+        which, stored.chosen_best, partial(stored_weights, stored, layout)
+    )
     losses, weights = (
         measure(layout.views(values)),
         (provenance.state or model_hash(run.spec, values)).hex(),
@@ -58,7 +61,7 @@ async def evaluate_stored(
         comparison = compare(before, losses, facts.base_precision)
         with suppress(OSError):  # A full disk should not withhold the loss.
             await MEASUREMENTS_FILE.write(stored.disk, measurements.with_comparison(weights, comparison))
-    return evaluation_reply(losses, facts, bytes_max)
+    return evaluation_reply(losses, facts, bytes_max, which, provenance.behind)
 
 
 async def compare_stored_bases(

@@ -216,6 +216,8 @@ class FakeNode:
         self.requests.append(params)
         return {
             "loss": 2.125,
+            "which": params.which or "anchor",
+            "behind": None if params.which else {"steps": 91, "of": 101},
             "unit": "byte",
             "held_out_bytes": params.bytes_max or 262_144,
             "held_out_digest": "aa" * 32,

@@ -60,6 +60,10 @@ class Stop(Params, frozen=True):
     now: bool = False
 
 
+class WaitSaved(Params, frozen=True):
+    """``wait_saved`` -> {}: after ``stop``, wait until all steps are saved; an error as soon as that fails."""
+
+
 class Start(Params, frozen=True):
     """``start`` -> {was_waiting, ready}: stop waiting for more members; the whole swarm begins to train."""
 
@@ -123,9 +127,10 @@ class PreviewMerge(Params, frozen=True):
 
 
 class Evaluate(Params, frozen=True):
-    """``evaluate`` -> {loss, bits_per_byte, unit, held_out_bytes, held_out_digest}: held-out loss in nats per unit."""
+    """``evaluate`` -> {loss, bits_per_byte, unit, held_out_bytes, which, ...}: held-out loss in nats per unit."""
 
-    which: Literal["anchor", "live", "best", "base"] = "live"
+    which: Literal["anchor", "live", "best", "base"] | None = None
+    """None means the same as in ``Chat``."""
     bytes_max: Annotated[int, Meta(ge=1)] | None = None
 
 
@@ -202,6 +207,7 @@ METHODS: Mapping[str, type[Params]] = {
     "status": GetStatus,
     "start": Start,
     "stop": Stop,
+    "wait_saved": WaitSaved,
     "hand_over": HandOver,
     "pause": Pause,
     "resume": Resume,

@@ -44,7 +44,9 @@ def chat_actions(spec: RunSpec, *, chats: bool) -> list[str]:
 def sample_request(spec: RunSpec, count: int) -> Sample:
     """Return the request for about ``count`` bytes. In a run on conversations, the node chooses the question."""
     return Sample(
-        prompt=prompt_of(spec) or "", count=max(count, ANSWER_BYTES_MIN) if spec.may_chat else count
+        prompt=prompt_of(spec) or "",
+        count=max(count, ANSWER_BYTES_MIN) if spec.may_chat else count,
+        which="live",
     )
 
 

@@ -157,7 +157,7 @@ def test_merge_export_eval_sample_invite_stop(gossamer: Gossamer, node: FakeNode
     assert gossamer("export", "--out", "m.safetensors", "--which", "live").code == 0
     assert gossamer("stop", "--now").code == 0
     assert node.requests == [
-        Evaluate(which="live", bytes_max=1000),
+        Evaluate(bytes_max=1000),
         Sample(prompt="def ", count=9),
         MakeInvite(peers=6, expires_s=7 * 86400),
         Export(path=str(tmp_path / "m.safetensors"), which="live"),

@@ -67,6 +67,11 @@ async def test_best_merge_is_offered_and_used(gossamer, home, tmp_path, monkeypa
         assert best["weights_hash"] != status.last_merge.weights_hash
         return best["weights_hash"]
 
+    async def check_defaults(best_loss):
+        measured, sampled = await answer("eval"), await answer("sample", "--count", "8")
+        assert (measured["which"], sampled["which"]) == ("best", "best")
+        assert measured["loss"] == pytest.approx(best_loss, abs=1e-4)
+
     monkeypatch.setattr(
         "gossamer.node.daemon.trainer_process.MODULE", "tests.cli.commands.model.memorizing_trainer"
     )
@@ -85,6 +90,7 @@ async def test_best_merge_is_offered_and_used(gossamer, home, tmp_path, monkeypa
         assert status.result.loss_after == best_loss < status.last_merge.loss_merged
         assert f"using merge {status.curve.best.height}," in status.result.choice_text
         assert (await answer("sample", "--which", "best", "--count", "8"))["text"]
+        await check_defaults(best_loss)
         base = await answer("eval", "--which", "base")
         assert base["loss"] == status.result.loss_before
         running = await check_exports()
@@ -102,7 +108,10 @@ async def test_best_merge_is_offered_and_used(gossamer, home, tmp_path, monkeypa
             "loss": pytest.approx(loss, abs=1e-4),
             "bits_per_byte": pytest.approx(loss / math.log(2), abs=2e-4),
         }
-        assert await answer("eval", "--which", which) == base | figures
+        assert await answer("eval", "--which", which) == base | figures | {
+            "which": which.replace("merged", "anchor")
+        }
+    await check_defaults(best_loss)
     start = (await answer("train", "continue", "more.toml", "--remaining"))["start"]
     assert status.result.choice_text in (await run("train", "continue", "again.toml")).out
     assert (await answer("train", "continue", "last.toml", "--which", "merged"))["start"] != start

@@ -1,4 +1,4 @@
-"""``export`` warns about a merge that is far behind the live weights, whether the node runs or not."""
+"""``export`` and ``eval`` warn about a merge that is far behind the live weights, whether the node runs or not."""
 
 import json
 from functools import partial
@@ -52,6 +52,8 @@ async def test_stale_merge_is_exported_with_a_warning(gossamer, home, tmp_path):
         await ask(home.control_socket, "merge_now", timeout_s=100)
         await step_beyond(home, 2 * await step_beyond(home, 0))
         running = await export()
+        measured = await trio.to_thread.run_sync(gossamer, "eval", "--bytes", "256")
+        assert ("merged weights" in measured.out, "the last merge lacks" in measured.err) == (True, True)
         assert "warning" not in (await export("--which", "live")).err
         await ask(home.control_socket, "stop")
     behind = json.loads(running.out.splitlines()[-1])["behind"]
