@@ -60,14 +60,14 @@ from gossamer.netsim.scenario import (
 )
 
 SCENARIO, OTHER_SCENARIOS = "users-swarm-test", ("long-swarm-test", "adaptive-swarm-test", "swarm-test")
-SEEDS = "71000:71100"
+SEEDS = "400000:400100"
 """Each release takes a new range, because seeds that have prompted fixes say little about the remaining bugs."""
 OUTCOMES_FILE = Path("benchmarks/results/campaign.jsonl")
 LOSSES = ("steps_unsaved", "steps_dropped", "steps_rejected", "steps_late", "steps_interrupted")
 COUNTS = ("forks", "combinations", "liveness_commits", "votes_earned", "steps_marked", *LOSSES)
 HEALING = ("merge_wait_s", "heads_apart_s", "core_apart_s")
 KEPT_MIN = {"friends": 0.9, "strangers": 0.9}
-"""The share of all marked steps that the models must hold. Strangers drop a branch that does harm."""
+"""The share of all marked steps that the models must hold. The ``marks`` checker limits the losses of each run."""
 
 PROBE_NODES, PROBE_S, PROBE_CALM_S = 4, 1500.0, 240.0
 PROBE_MERGES = 20
@@ -114,6 +114,10 @@ class SeedOutcome(StoredRow, frozen=True, kw_only=True):
     """A key of ``KEPT_MIN``, if the seed has a job."""
     healing: dict[str, float] = {}  # noqa: RUF012 - msgspec copies it
     """Those of the ``HEALING`` times that the seed has measured."""
+
+    @property
+    def steps_lost(self) -> int:
+        return sum(self.counts.get(name, 0) for name in LOSSES)
 
 
 class OutcomeRecorder:
@@ -248,6 +252,16 @@ def kept_shares(outcomes: Sequence[SeedOutcome]) -> dict[str, float]:
     return shares
 
 
+def worst_runs(outcomes: Sequence[SeedOutcome]) -> Iterator[str]:
+    """Yield a line on the run that has lost the largest share of its steps, for each kind of swarm."""
+    for among in KEPT_MIN:
+        runs = [each for each in outcomes if each.among == among and "steps_marked" in each.counts]
+        if runs:
+            worst = max(runs, key=lambda each: each.steps_lost / each.counts["steps_marked"])
+            lost, marked = worst.steps_lost, worst.counts["steps_marked"]
+            yield f"among {among}, seed {worst.seed} lost the most: {lost} of {marked} steps, or {lost / marked:.1%}"
+
+
 def main() -> int:
     parser = argparse.ArgumentParser(
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
@@ -279,7 +293,7 @@ def main() -> int:
     outcomes = [outcome for key in keys.values() if (outcome := stored.get(key)) is not None]
     failed = [outcome for outcome in outcomes if outcome.verdict == "failed"]
     print(f"{len(outcomes) - len(failed)} of {len(keys)} seeds passed, with up to {scenario.nodes} nodes")
-    print(*coverage(outcomes), *healing_times(outcomes), sep="\n")
+    print(*coverage(outcomes), *healing_times(outcomes), *worst_runs(outcomes), sep="\n")
     shares = kept_shares(outcomes)
     for among, share in shares.items():
         print(

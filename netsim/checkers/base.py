@@ -20,6 +20,7 @@ from gossamer.netsim.world.compute import SimCompute
 from gossamer.netsim.world.disk import SimDisk
 from gossamer.netsim.world.network import SimNetwork
 from gossamer.netsim.world.patching import replace_method
+from gossamer.node.costs import Costs
 from gossamer.node.weights.mode import WeightsNode
 from gossamer.p2p.identity.keys import Signer
 from gossamer.p2p.transport import PeerId
@@ -50,6 +51,10 @@ class MachineView(Protocol):
     @property
     def compute(self) -> SimCompute:
         """The machine's processor."""
+
+    @property
+    def costs(self) -> Costs:
+        """The time that its work takes at a slowness of 1."""
 
     @property
     def weights_node(self) -> WeightsNode | None:

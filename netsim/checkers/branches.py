@@ -159,8 +159,8 @@ class Combinations(BaseChecker):
 class ForkChoice(BaseChecker):
     """A member leaves its branch only for a reason that all records confirm.
 
-    The new head has all tokens of the old one, or strangers have refused that, or it lacks only the last rotation
-    and is far longer. A head is given up only if no healthy member in reach holds its weights.
+    The new head has all tokens of the old one, or strangers have refused that, or the member was away and it lacks
+    only the last rotation and is far longer. A head is given up only if no healthy member in reach holds its weights.
     """
 
     name = "fork-choice"
@@ -171,7 +171,11 @@ class ForkChoice(BaseChecker):
 
     def attach(self, machine: MachineView, node: WeightsNode) -> None:
         chain, records = node.mode.merger.chain, self._graph.records
-        head = chain.head
+        head, was_away = chain.head, False
+
+        def moving(*_: object) -> None:
+            nonlocal was_away
+            was_away = node.mode.volunteering.is_stale
 
         def note_head(_: None = None) -> None:
             nonlocal head
@@ -187,11 +191,12 @@ class ForkChoice(BaseChecker):
 
         def moved(_: object, branch: list[CommittedRecord]) -> None:
             is_switch = head in records and head not in (chain.head, branch[0].record.parent)
-            if is_switch and (lost := self._lost_tokens(head, chain.head)):
+            if is_switch and (lost := self._lost_tokens(head, chain.head, was_away=was_away)):
                 switch = f"leaves {short_hash(head)} for {short_hash(chain.head)}"
                 self.fail(f"{switch}, which lacks {lost} of its tokens", machine.number)
             note_head()
 
+        self.hook(node.mode.branches.before_moving).before(moving)
         self.hook(chain.load).after(note_head)
         self.hook(chain.add_branch).after(moved)
         self.hook(chain.replace_branch).after(moved)
@@ -206,9 +211,9 @@ class ForkChoice(BaseChecker):
             if node.mode.merges.stored == head and other.identity.peer in connected and not other.disk.damaged
         ]
 
-    def _lost_tokens(self, old: bytes, new: bytes) -> int:
+    def _lost_tokens(self, old: bytes, new: bytes, *, was_away: bool) -> int:
         graph, spec = self._graph, self.world.spec
-        is_stub = graph.is_stub(old, beside=new, merges=spec.model_shards)
+        is_stub = was_away and graph.is_stub(old, beside=new, merges=spec.model_shards)
         if spec.distrusts_branches and (is_stub or graph.has_refused(new, old)):
             return 0
         return graph.lead(old, new)

@@ -1,11 +1,14 @@
 """The ``marks`` checker: the final model contains every step, judged by the weights and not by the nodes' counters."""
 
+import math
 from collections import defaultdict
 from collections.abc import Callable
 
 import numpy as np
+import trio
 
 from gossamer.gossip.merge.messages import MergeRecord
+from gossamer.gossip.merge.rounds.watchdog import OVERDUE_S
 from gossamer.gossip.merge.rules.record import restored_height
 from gossamer.netsim.checkers.base import BaseChecker, MachineView, ReportFailure, WorldView
 from gossamer.netsim.checkers.conservation import Conservation
@@ -18,12 +21,23 @@ from gossamer.node.weights.mode import WeightsNode
 CAUSES = ("unsaved", "dropped", "rejected", "late", "interrupted")
 """Why a step may be missing. ``netsim.results.METRICS`` describes them."""
 REPORT_ERROR_MAX = 0.05
+INTERRUPTION_S = 300.0
+"""A crash, or an absence at the end of the run, may cost a member the steps that it takes in this time."""
+NOTICE_S = 60.0
+"""A member must notice within this time that a friend in reach has ended the run."""
+RUNNING_STEPS_MAX = 2
+"""A member that contributes to the final merge may lose its running step, and the next if its trainer runs ahead."""
+LOST_SHARE_MAX = 0.1
+"""The share of its steps that a run may lose otherwise. A short one may lose as much as in one interruption, or in
+one of every member among strangers, who drop a branch that would raise their loss.
+"""
 
 
 class Marks(BaseChecker):
     """The core's last merge has all earlier steps of the liveness phase's members, unless one of ``CAUSES`` applies.
 
-    A fork is no such cause. Where strangers drop a branch, its members must have reported the loss.
+    Every cause excuses only a limited number of steps. A fork is no such cause. Where strangers drop a branch, its
+    members must have reported the loss.
     """
 
     name = "marks"
@@ -51,12 +65,20 @@ class Marks(BaseChecker):
         self._excused = {cause: registry.taken_by() for cause in CAUSES}
         self._dropped: defaultdict[int, float] = defaultdict(float)
         self._usual_slowness: dict[int, float] = {}
+        self._on_bad_disk = registry.taken_by()
+        """The steps that their machine could neither save nor merge when it took them."""
+        self._in_vain = registry.taken_by()
+        """The steps that their machine took although it could know that the run had ended."""
+        self._too_many = registry.taken_by()
+        """The steps beyond the limit of an excuse. No later event excuses them."""
+        self._met_end_s: dict[int, float] = {}
         self._due = registry.taken_by()
         self._summary: dict[str, float] = {}
 
     def attach(self, machine: MachineView, node: WeightsNode) -> None:
         host, trainer = node.mode.merge_host, trainer_of(node)
         captured = self._registry.taken_by()
+        self._met_end_s.pop(machine.number, None)
         self._usual_slowness.setdefault(machine.number, machine.compute.slowness)
 
         def capture(_: object) -> None:
@@ -67,6 +89,7 @@ class Marks(BaseChecker):
 
         self.hook(trainer.checkpoint).after(capture)
         self.hook(node.checkpoints.save).after(saved)
+        self.hook(trainer.learner.run_slice).before(lambda *_, **__: self._note_steps(machine, node))
         self.hook(trainer.kill).after(lambda _: self._note_crash(machine))
         self.hook(host.adopted).after(lambda _, adoption: self._note_adoption(machine, node, adoption))
         if self.world.spec.merge.newcomers:
@@ -87,13 +110,62 @@ class Marks(BaseChecker):
         return self._registry.taken_by(machine.number) & ~self._merged & ~self._erased[machine.number]
 
     def _note_crash(self, machine: MachineView) -> None:
-        self._excused["unsaved"] |= self._unmerged(machine) & ~self._saved
+        self._excuse("unsaved", self._unmerged(machine) & ~self._saved, self._interruption_steps(machine))
+
+    def _note_steps(self, machine: MachineView, node: WeightsNode) -> Callable[[object], None] | None:
+        if has_bad_disk(machine):
+            noted = self._on_bad_disk
+        elif self._knows_of_end(machine, node):
+            noted = self._in_vain
+        else:
+            return None
+        earlier = self._registry.taken_by(machine.number)
+
+        def taken(_: object) -> None:
+            noted[self._registry.taken_by(machine.number) & ~earlier] = True
+
+        return taken
+
+    def _knows_of_end(self, machine: MachineView, node: WeightsNode) -> bool:
+        """Return whether a friend with the final merge has been in reach for a while. A stranger's might be forged."""
+        peers, now_s = node.contact.connections.peers(), trio.current_time()
+        if not self.world.spec.distrusts_branches and any(
+            each.mode.has_final_merge() and other.identity.peer in peers and not other.compute.is_suspended
+            for other, each in self.running()
+        ):
+            return now_s > self._met_end_s.setdefault(machine.number, now_s) + NOTICE_S
+        self._met_end_s.pop(machine.number, None)
+        return False
+
+    def _interruption_steps(self, machine: MachineView) -> int:
+        slowness = self._usual_slowness.get(machine.number, machine.compute.slowness)
+        return math.ceil(INTERRUPTION_S / (machine.costs.step_s * slowness))
+
+    def _excuse(self, cause: str, steps: Steps, count_max: int) -> None:
+        """Excuse the latest ``count_max`` of one machine's ``steps`` that have no excuse yet, and all on a bad disk."""
+        excused = np.any(list(self._excused.values()), axis=0) | self._on_bad_disk
+        self._excused[cause][np.flatnonzero(steps & ~excused)[::-1][: max(0, count_max)]] = True
+        self._excused[cause] |= steps & self._on_bad_disk
+        self._too_many |= steps & ~excused & ~self._excused[cause]
+
+    def _note_end(self, machine: MachineView, adoption: Adoption) -> None:
+        """A contributor whose final merge was overdue has been cut off, and could not know that the run would end."""
+        unmerged = self._unmerged(machine)
+        if adoption.contributed and adoption.duration_s <= OVERDUE_S:
+            count_max = RUNNING_STEPS_MAX
+        else:
+            count_max = self._interruption_steps(machine)
+            self._too_many |= unmerged & self._in_vain & ~self._excused["late"]
+        self._excuse(
+            "late", unmerged, count_max - (unmerged & self._excused["late"] & ~self._on_bad_disk).sum()
+        )
 
     def _note_adoption(self, machine: MachineView, node: WeightsNode, adoption: Adoption) -> None:
         record, steps = adoption.record, self._registry.found_in(adoption.global_weights)
         for excused in self._excused.values():
             excused &= ~steps | self._merged  # These steps have survived what might have lost them.
         self._merged |= steps
+        self._too_many &= ~steps
         if not self._adopted[machine.number].any() and record.height > 1:
             self._excused["dropped"] |= self._unmerged(machine) & self._missing(machine, node)
         self._adopted[machine.number] = self._in_record[adoption.record_hash] = steps
@@ -109,7 +181,7 @@ class Marks(BaseChecker):
                 self._visible.get(dropped, visible) & ~visible
             )
         if node.mode.schedule.is_final(record.point):
-            self._excused["late"] |= self._unmerged(machine)
+            self._note_end(machine, adoption)
         self._erased[machine.number] = self._missing(machine, node)
 
     def _rejected_in(self, record: MergeRecord) -> list[MachineView]:
@@ -167,14 +239,25 @@ class Marks(BaseChecker):
         missing = self._due & ~kept
         self._summary["steps_marked"] = float(self._due.sum())
         for cause, excused in self._excused.items():
+            excused &= ~self._too_many
             self._summary[f"steps_{cause}"] = float((missing & excused).sum())
             missing &= ~excused
+        self._check_share()
         for number in range(len(self.world.machines)):
             if (lost := missing & self._registry.taken_by(number)).any():
                 merged = (lost & self._merged).sum()
                 self.fail(
                     f"the final model lacks {lost.sum()} of its steps, of which {merged} were merged", number
                 )
+
+    def _check_share(self) -> None:
+        lost = sum(self._summary[f"steps_{cause}"] for cause in ("dropped", "rejected", "interrupted"))
+        trained = [each for each in self.honest() if self._registry.taken_by(each.number).any()]
+        steps = [0, *map(self._interruption_steps, trained)]
+        if lost > max(
+            LOST_SHARE_MAX * self._due.sum(), sum(steps) if self.world.spec.merge.newcomers else max(steps)
+        ):
+            self.fail(f"branches, defenses and damage have cost {lost:.0f} of {self._due.sum()} steps")
 
     def _in_head(self, number: int) -> Steps:
         """Return the steps in a machine's last merge, which it may adopt only when its current step ends."""

@@ -74,3 +74,23 @@ def test_seed_whose_process_was_killed_is_run_again(
     assert "1 interrupted" in capsys.readouterr().out
     assert campaign.main() == 0
     assert ends == []
+
+
+def test_the_worst_run_is_the_one_that_lost_the_largest_share() -> None:
+    def outcome(seed: int, **counts: int) -> campaign.SeedOutcome:
+        return campaign.SeedOutcome(
+            key="",
+            seed=seed,
+            verdict="passed",
+            failures=[],
+            trace="",
+            wall_s=1.0,
+            counts=counts,
+            among="friends",
+        )
+
+    runs = [
+        outcome(1, steps_marked=900, steps_late=30),
+        outcome(2, steps_marked=40, steps_late=3, steps_unsaved=7),
+    ]
+    assert [*campaign.worst_runs(runs)] == ["among friends, seed 2 lost the most: 10 of 40 steps, or 25.0%"]
