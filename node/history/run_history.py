@@ -140,6 +140,8 @@ class RunHistory(msgspec.Struct):
         return earlier + sum(epochs * self._merged_share(holder, height) for holder, epochs in read.items())
 
     def _merged_share(self, peer: str, height: int | None) -> float:
+        if not self.counter.current.merges:
+            return float(peer == self.own_peer)  # The only weights are this node's own.
         trained = self.members[peer].tokens
         return min(1.0, (self.merged_tokens_of(peer, height) or 0) / trained) if trained else 0.0
 

@@ -526,7 +526,7 @@ class WeightsMode:
                 why=self.merger.waiting
                 or self.merger.problem
                 or f"a merge takes longer than {duration(timeout_s)}",
-                fix="the node now saves them, and merges them after its next start: gossamer run",
+                fix="once they are in a checkpoint, the next start merges them: gossamer run",
             )
 
     async def _checkpoint_soon(self) -> None:

@@ -3,7 +3,7 @@
 import msgspec
 import pytest
 
-from gossamer.gossip.merge.messages import Review
+from gossamer.gossip.merge.messages import Review, Verdict
 from gossamer.gossip.merge.rules.standings import no_standing
 from gossamer.gossip.merge.rules.weighting import Weighting
 from gossamer.node.history import tally
@@ -159,3 +159,14 @@ async def test_lightest_members_are_dropped_but_stay_in_the_total(monkeypatch):
     await node.walk(branch([], 1, {A: 1, B: 2, C: 3, D: 4, E: 5}))
     assert node.weights == {C: 3, D: 4, E: 5}
     assert node.counter.current.weight == 15
+
+
+def test_a_rejected_contribution_is_not_among_the_merged_tokens():
+    first, second = (committed.record for committed in branch([], 2, {A: 10, B: 10, C: 10}))
+    rejected = [each.peer for each in second.contributors].index(C)
+    verdicts = [Verdict(agreements=(0, 0, 0), too_long=(rejected,))]
+    review = Review(standings=[], verdicts=verdicts, signatures=[], rollback_height=0, restores=0)
+    history = RunHistory()
+    for record in (first, msgspec.structs.replace(second, review=review)):
+        history.counter.current.add(record, None, weighting_of(default_run("run")), Marks())
+    assert [history.merged_tokens_of(peer) for peer in (A, B, C)] == [20, 20, 10]

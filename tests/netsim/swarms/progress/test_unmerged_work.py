@@ -53,6 +53,7 @@ def test_a_faster_friend_with_a_full_disk_does_not_end_the_run(spec):
         assert [member.tokens for member in record.members] == [merged_tokens_of(founder), 0]
         status = replace(status_of(founder), contributions=history.contributions(), shares_data=True)
         assert epochs_read(status) == {"this run": record.epochs}
+        assert training_record(history_of(friend), None).epochs == pytest.approx(friend.tokens / EXAMPLES)
 
     swarm_of(0.1, 0.2, spec=spec).run(script)
 
