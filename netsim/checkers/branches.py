@@ -173,7 +173,7 @@ class ForkChoice(BaseChecker):
         chain, records = node.mode.merger.chain, self._graph.records
         head, was_away = chain.head, False
 
-        def moving(*_: object) -> None:
+        def moving(*_: object, **__: object) -> None:
             nonlocal was_away
             was_away = node.mode.volunteering.is_stale
 

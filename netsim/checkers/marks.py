@@ -156,9 +156,8 @@ class Marks(BaseChecker):
         else:
             count_max = self._interruption_steps(machine)
             self._too_many |= unmerged & self._in_vain & ~self._excused["late"]
-        self._excuse(
-            "late", unmerged, count_max - (unmerged & self._excused["late"] & ~self._on_bad_disk).sum()
-        )
+        excused = unmerged & self._excused["late"] & ~self._on_bad_disk
+        self._excuse("late", unmerged, count_max - int(excused.sum()))
 
     def _note_adoption(self, machine: MachineView, node: WeightsNode, adoption: Adoption) -> None:
         record, steps = adoption.record, self._registry.found_in(adoption.global_weights)
