@@ -6,34 +6,13 @@ from functools import partial
 import pytest
 import trio
 
-from gossamer.node.daemon.control.socket import NoDaemon, ask
+from gossamer.node.daemon.control.socket import ask
 from gossamer.node.home.config import NodeConfig
 from gossamer.node.home.creation import prepare_home
-from gossamer.node.status import NodeStatus
-from gossamer.training.spec.run_spec import parse_run_spec
+from tests.cli.commands.long_run import SPEC, step_beyond
 from tests.node.daemon.in_process import daemon_main
 
 pytestmark = [pytest.mark.system, pytest.mark.usefixtures("preloaded")]
-
-SPEC = parse_run_spec("""
-name = "long"
-model = { layers = 1, width = 8, heads = 1, context = 8 }
-data = { source = "text", held_out_bytes = 4096 }
-train = { steps = 1000000, batch = 1 }
-schedule.preset = "final-only"
-""")
-
-
-async def step_beyond(home, step):
-    with trio.fail_after(100):
-        while True:
-            await trio.sleep(0.05)
-            try:
-                status = await ask(home.control_socket, "status", result_type=NodeStatus)
-            except NoDaemon:
-                continue
-            if status.step > step:
-                return status.step
 
 
 async def test_stale_merge_is_exported_with_a_warning(gossamer, home, tmp_path):

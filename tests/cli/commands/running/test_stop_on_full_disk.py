@@ -11,7 +11,7 @@ from gossamer.cli.exit_codes import ExitCode
 from gossamer.node.home.config import NodeConfig
 from gossamer.node.home.creation import prepare_home
 from gossamer.node.home.disk import LocalDisk
-from tests.cli.commands.model.test_stale_merge import SPEC, step_beyond
+from tests.cli.commands.long_run import SPEC, step_beyond
 from tests.node.daemon.in_process import daemon_main
 
 pytestmark = [pytest.mark.system, pytest.mark.usefixtures("preloaded")]
