@@ -12,6 +12,7 @@ from gossamer.node.base.execution_plan import plan_execution
 from gossamer.node.gpu_report.synthetic import SyntheticRun
 from gossamer.node.home.config import NodeConfig
 from gossamer.node.trainer.building import build_trainer
+from gossamer.node.trainer.compiling import keep_triton_kernels
 from gossamer.node.trainer.protocol import Prepare
 from gossamer.training.devices.capabilities import detect_capabilities
 from gossamer.training.inner.memory.memory_estimate import memory_needed
@@ -59,6 +60,7 @@ def member_of(spec: RunSpec, config: dict, folder: Path, *, kind=Trainer, **sett
     spec, pretrained = run.spec, run.pretrained
     node = NodeConfig(**{"device": "cuda", "data_path": run.data_file, "compile": False} | settings)
     machine = replace(detect_capabilities(CUDA), host_memory=FREE_RAM_BYTES)
+    keep_triton_kernels(folder / "run")
     plan = plan_execution(node, spec, pretrained.config, folder, machine)
     setup = Prepare(canonical_bytes(spec), node, folder / "home", folder / "run", peer="member")
     base = _write_empty_weights(folder / "base", pretrained, plan)

@@ -17,7 +17,6 @@ from gossamer.node.base.base import spec_based_on
 from gossamer.node.daemon.control.socket import ask
 from gossamer.node.home.config import NodeConfig
 from gossamer.node.home.creation import prepare_home
-from gossamer.node.model import scoring
 from gossamer.node.shared_data.pinning_pairs import with_pairs
 from gossamer.training.chat import memory
 from gossamer.training.data.loading.location import DataLocation
@@ -169,12 +168,12 @@ def test_adapters_score_the_same_on_a_base_that_does_not_fit(scored, tmp_path, m
     )
     arguments = "--model", "tuned", "--data", "texts.jsonl", "--pairs", "pairs.tsv", "--bytes", "600"
     (resident,) = scored(*arguments)
-    chosen, choose = [], scoring.choose_frozen_base
+    chosen, choose = [], memory.choose_frozen_base
     monkeypatch.setattr(
         memory, "detect_capabilities", lambda _: DeviceCapabilities("cpu", 250_000, fast_bf16=False)
     )
     monkeypatch.setattr(
-        scoring, "choose_frozen_base", lambda *given: chosen.append(choose(*given)) or chosen[0]
+        memory, "choose_frozen_base", lambda *given: chosen.append(choose(*given)) or chosen[0]
     )
     (streamed,) = scored(*arguments)
     assert chosen[0].streaming
