@@ -55,7 +55,9 @@ def plan_execution(
     device = resolve_device(config.device)
     machine = machine or detect_capabilities(device)
     if work.frozen:
-        config, machine = _with_working_format(config, device), _with_rates(machine, device, work, earlier)
+        config = _with_working_format(config, device)
+    if work.frozen and device.type == "cuda" and may_quantize(machine, work, earlier):
+        machine = _measured(_as_allowed(machine, config, spec), device, config)
     plan = plan_within_settings(config, spec, work, machine, earlier)
     if not plan.stream_from:
         return plan
@@ -79,16 +81,18 @@ def _with_working_format(config: NodeConfig, device: torch.device) -> NodeConfig
     return msgspec.structs.replace(config, base_precision="auto")
 
 
-def _with_rates(
-    machine: DeviceCapabilities, device: torch.device, work: Workload, earlier: BaseDtype | None
-) -> DeviceCapabilities:
-    """Measure a GPU for which the planner has forms to compare."""
-    if device.type != "cuda" or not may_quantize(machine, work, earlier):
-        return machine
+def _as_allowed(machine: DeviceCapabilities, config: NodeConfig, spec: RunSpec) -> DeviceCapabilities:
+    """Our kernels for integers are a fast path too."""
+    return machine if config.fast_paths and not spec.privacy else replace(machine, fast_integers=False)
+
+
+def _measured(machine: DeviceCapabilities, device: torch.device, config: NodeConfig) -> DeviceCapabilities:
+    dtype = torch.bfloat16 if machine.fast_bf16 else torch.float16 if machine.fast_fp16 else torch.float32
     with contextlib.suppress(torch.OutOfMemoryError):  # The card is full, which the plan reports.
-        dtype = torch.bfloat16 if machine.fast_bf16 else torch.float16 if machine.fast_fp16 else torch.float32
         machine = replace(machine, rates=_gpu_rates(device, dtype))
-    return with_measured_formats(machine, device)
+        if config.base_precision == "auto":
+            machine = with_measured_formats(machine, device)
+    return machine
 
 
 @functools.cache
@@ -118,6 +122,7 @@ def plan_within_settings(
     earlier: BaseDtype | None = None,
 ) -> MemoryPlan:
     """Plan for ``machine`` without using it. Raises FitError."""
+    machine = _as_allowed(machine, config, spec)
     if machine.memory < (claimed := min(config.memory_bytes_max, machine.claimable_memory)):
         machine = replace(machine, memory=claimed)
     if 0 < config.ram_bytes_max < machine.host_memory:

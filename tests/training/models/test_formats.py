@@ -20,6 +20,7 @@ from gossamer.training.models.streaming.loading import FrozenBase, load_frozen
 from gossamer.training.publish.model_card import ModelCard
 from gossamer.training.publish.model_folder import write_model
 from tests.devices.runs import relative_error
+from tests.training.inner.cards import card
 from tests.training.streamed_runs import KINDS, gradient_of, run_on
 from tests.training.tiny_models import save_model
 
@@ -144,9 +145,9 @@ def test_8_bits_train_like_the_exact_base_resident_or_streamed(base):
 
 def test_an_export_on_8_bits_has_the_decoded_weights(base, tmp_path):
     trainer = run_on(base).trainer("cpu", base_dtype="int8")
-    card = ModelCard(run="8-bit", run_id="ab12", data="text", tokens=1)
+    about = ModelCard(run="8-bit", run_id="ab12", data="text", tokens=1)
     write_model(
-        tmp_path, trainer.task, trainer.layout.views(trainer.read()), merged=True, card=card, rounded="int8"
+        tmp_path, trainer.task, trainer.layout.views(trainer.read()), merged=True, card=about, rounded="int8"
     )
     exported = transformers.AutoModelForCausalLM.from_pretrained(tmp_path, local_files_only=True)
     layer = trainer.task.model.model.layers[0].mlp.up_proj.base_layer
@@ -170,3 +171,11 @@ def test_the_rotation_keeps_an_outlier_from_drowning_the_other_inputs():
     scales = inputs.abs().amax(1, keepdim=True) / 127
     unrotated = ((inputs / scales).round() * scales) @ weight.T
     assert 2 * relative_error(product, inputs @ weight.T) < relative_error(unrotated, inputs @ weight.T)
+
+
+@pytest.mark.parametrize(("settings", "dtype"), [({}, "int8"), ({"fast_paths": False}, "nf4")])
+def test_without_fast_paths_8_bits_are_not_chosen(settings, dtype):
+    config, machine = NodeConfig(device="cpu", **settings), card(12, fast_4bit=True, fast_8bit=True)
+    assert (
+        plan_execution(config, spec_of(), json.dumps(MODELS["Qwen3-8B"]), machine=machine).base_dtype == dtype
+    )

@@ -4,6 +4,7 @@
 that way first, because bitsandbytes may exit on one that it was not built for.
 """
 
+import contextlib
 import functools
 import json
 import sys
@@ -17,6 +18,7 @@ from torch import Tensor
 from gossamer.common.processes import ModuleQuery, NoAnswer
 from gossamer.training.devices import agreement, speed
 from gossamer.training.devices.capabilities import DeviceCapabilities, gpu_multiplies_bf16
+from gossamer.training.models.definition.pretrained_config import PretrainedError
 from gossamer.training.models.formats.table import FORMATS, BaseDtype
 from gossamer.training.models.formats.weight_format import Parts, WeightFormat
 
@@ -30,10 +32,10 @@ log = structlog.get_logger()
 
 def with_measured_formats(machine: DeviceCapabilities, device: torch.device) -> DeviceCapabilities:
     """Check and time the formats that suit ``machine``. This may compile their kernels."""
-    suitable = [name for name, kind in FORMATS.items() if kind.suits(machine)]
-    speeds: dict[str, float] = {
-        name: relative_speed(name, device) if works_on(name, device) else 0.0 for name in suitable
-    }
+    speeds: dict[str, float] = {name: 0.0 for name, kind in FORMATS.items() if kind.suits(machine)}
+    for name in FORMATS.keys() & speeds:
+        with contextlib.suppress(PretrainedError):  # A broken library matters only to a model that needs it.
+            speeds[name] = relative_speed(name, device) if works_on(name, device) else 0.0
     if device.type == "cuda":
         torch.cuda.empty_cache()
     return replace(machine, rates=replace(machine.rates, formats=speeds))
