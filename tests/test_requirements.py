@@ -72,7 +72,7 @@ def test_every_import_is_a_declared_dependency() -> None:
 
 
 PYWIN32 = ("win32", "pywintypes", "pythoncom")
-OPTIONAL = {"bitsandbytes", "lightning", "pytorch_lightning"}
+OPTIONAL = {"bitsandbytes", "lightning", "pytorch_lightning", "triton"}
 """Packages that are imported only if installed, or only by programs that use them. Otherwise, an error names them."""
 
 

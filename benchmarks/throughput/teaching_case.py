@@ -106,7 +106,7 @@ def main() -> None:
         import torch
 
         seconds, losses = [], []
-        for _ in range(int(os.environ.get("STEPS", STEPS))):
+        for _ in range(STEPS):
             began_s = time.perf_counter()
             losses.append(step())
             seconds.append(time.perf_counter() - began_s)

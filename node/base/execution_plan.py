@@ -168,7 +168,8 @@ def _expects_compilation(
 
 def memory_hardship(config: NodeConfig, spec: RunSpec, work: Workload) -> int:
     """Return 0 if this machine holds the model, 1 if it must stream the layers, and 2 if they do not fit."""
-    machine = detect_capabilities(resolve_device(config.device))
+    # With fast integers, the planner may stream a model that a smaller format would hold.
+    machine = replace(detect_capabilities(resolve_device(config.device)), fast_integers=False)
     try:
         return int(bool(plan_within_settings(config, spec, work, machine).stream_from))
     except FitError:

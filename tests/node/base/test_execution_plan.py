@@ -10,9 +10,9 @@ from gossamer.node.base import execution_plan
 from gossamer.node.base.execution_plan import plan_execution, plan_for_founder
 from gossamer.node.home.config import NodeConfig
 from gossamer.training.devices import speed
-from gossamer.training.devices.capabilities import DeviceCapabilities
 from gossamer.training.inner.memory.memory_plan import FitError
 from gossamer.training.spec.run_spec import parse_run_spec
+from tests.training.inner.cards import card
 
 GIB = 1 << 30
 CONFIG = json.dumps(MODELS["Llama-3.1-8B"])
@@ -27,7 +27,7 @@ one_byte = {}
 
 @pytest.fixture
 def plan_with_disk(monkeypatch, tmp_path):
-    machine = DeviceCapabilities("cuda", int(6.9 * GIB), fast_bf16=True, host_memory=4 * GIB)
+    machine = card(6.9, ram_gib=4)
     monkeypatch.setattr(execution_plan, "detect_capabilities", lambda _: machine)
     monkeypatch.setattr(speed, "operations_per_s", lambda *_: 30e12)
     monkeypatch.setattr(speed, "operator_s", lambda _: 0.0)
@@ -66,7 +66,7 @@ def test_a_hopeless_disk_is_refused_unless_the_user_insists(plan_with_disk):
 def test_refusal_to_start_a_one_byte_run_names_the_cause(
     monkeypatch, tmp_path, memory_gib, disk_bytes_per_s, cause
 ):
-    machine = DeviceCapabilities("cuda", int(memory_gib * GIB), fast_bf16=True, host_memory=4 * GIB)
+    machine = card(memory_gib, ram_gib=4)
     monkeypatch.setattr(execution_plan, "detect_capabilities", lambda _: machine)
     monkeypatch.setattr(speed, "operations_per_s", lambda *_: 30e12)
     monkeypatch.setattr(speed, "operator_s", lambda _: 0.0)

@@ -23,7 +23,7 @@ def rules_for(counts):
     return adapter_pretraining(inspect_config(QWEN3_8B.config, 2048), counts, for_gpus=True)
 
 
-@pytest.mark.parametrize(("size_gb", "rank"), [(24, 128), (12, 64)])
+@pytest.mark.parametrize(("size_gb", "rank"), [(12, 128), (10, 64)])
 def test_the_rank_is_the_highest_that_needs_no_streaming(monkeypatch, size_gb, rank):
     monkeypatch.setattr(execution_plan, "detect_capabilities", lambda _: card(size_gb))
     model = HuggingFaceSpec(lora=LoraSpec(), context=2048)

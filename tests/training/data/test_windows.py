@@ -31,5 +31,6 @@ def test_no_other_module_uses_non_blocking_copies() -> None:
     files = [file for package in packages for file in (ROOT / package).rglob("*.py")]
     assert {str(file.relative_to(ROOT)) for file in files if "non_blocking" in file.read_text("utf-8")} == {
         "training/data/batches/windows.py",
+        "training/inner/memory/state_place.py",  # Each update ends with a wait for its copies.
         "training/models/streaming/transfer.py",  # Only on a CUDA stream, which it synchronizes.
     }
