@@ -95,6 +95,24 @@ def test_the_teaching_job_chooses_8_bits_and_stays_within_the_card(card, tmp_pat
     assert member.trainer.compilation.is_on == (size_gb > 12)
 
 
+def test_one_graph_serves_a_layer_for_any_documents(card, tmp_path, monkeypatch):
+    if not card.can_compile or card.capability < 80:
+        pytest.skip("it needs FlashAttention and Triton")
+    config, spec = SMOLLM2_360M | {"num_hidden_layers": 2}, fine_tuning()
+    spec = replace(spec, train=replace(spec.train, batch=1, accumulate=1))
+    torch._dynamo.utils.counters.clear()
+    trainer = member_of(spec, config, tmp_path, base_precision="8bit", compile=True).trainer
+    assert not torch._dynamo.utils.counters["graph_break"]
+    counts, build, set_stance = set(), Documents.of, torch.compiler.set_stance
+    monkeypatch.setattr(
+        Documents, "of", lambda lengths, *rest: counts.add(len(lengths)) or build(lengths, *rest)
+    )
+    monkeypatch.setattr(torch.compiler, "set_stance", lambda _: set_stance("fail_on_recompile"))
+    trainer.run_slice(30)
+    assert trainer.compilation.is_on
+    assert counts >= {1, 2, 3}
+
+
 @pytest.mark.parametrize("name", FORMATS)
 def test_a_quantized_layer_answers_without_its_decoded_matrix(card, name):
     if name not in speeds_on(detect_capabilities(CUDA)):

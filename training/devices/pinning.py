@@ -42,9 +42,7 @@ class HostMemory:
         buffer = memory[-memory.data_ptr() % mmap.PAGESIZE :][:pages]
         if reason := self._pin(buffer):
             self._pins = False
-            log.warning(
-                "cannot pin more memory: some streamed layers reach the GPU more slowly", reason=reason
-            )
+            log.warning("cannot pin more memory: some transfers to the GPU are slower", reason=reason)
             return buffer[:size]
         # The array lives exactly as long as the tensors that are created from it.
         array = buffer[:size].numpy()

@@ -11,6 +11,7 @@ Shape suffixes: N tokens, I inputs, O outputs, P inputs padded to whole blocks.
 
 import functools
 import os
+from contextlib import nullcontext
 from dataclasses import dataclass
 
 import torch
@@ -58,9 +59,11 @@ class EightBitFormat(WeightFormat):
         if _has_kernels(inputs):
             from gossamer.training.models.formats import eight_bit_kernels as kernels
 
-            if transposed:
-                return kernels.backward(inputs, codes_OP, scales_O, update, self.shape[1])
-            return kernels.forward(inputs, codes_OP, scales_O, update)
+            # Triton launches on the thread's current GPU, which need not be that of the tensors.
+            with nullcontext() if torch.compiler.is_compiling() else torch.cuda.device(inputs.device):
+                if transposed:
+                    return kernels.backward(inputs, codes_OP, scales_O, update, self.shape[1])
+                return kernels.forward(inputs, codes_OP, scales_O, update)
         with torch.autocast(inputs.device.type, enabled=False):
             if transposed:
                 rounded, scales_N1 = _quantized(inputs * scales_O)

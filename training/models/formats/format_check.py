@@ -24,7 +24,8 @@ from gossamer.training.models.formats.weight_format import Parts, WeightFormat
 
 SHAPE, RANK, TOKENS = (320, 192), 16, 272
 """None is a multiple of a kernel's tile."""
-TIMED_SIZE, TIMED_TOKENS = 4096, 2048
+TIMED_SHAPE, TIMED_TOKENS = (12288, 4096), 2048
+"""With a smaller layer, a fast card would wait for the host."""
 CHECK_S_MAX = 120.0
 
 log = structlog.get_logger()
@@ -100,7 +101,7 @@ def _fault_in_subprocess(name: BaseDtype, device: torch.device) -> str | None:
 @torch.no_grad()
 def relative_speed(name: BaseDtype, device: torch.device) -> float:
     """Time both passes of a typical layer. If the card is too full for that, assume that of a plain one."""
-    weight_format = FORMATS[name]((TIMED_SIZE, TIMED_SIZE))
+    weight_format = FORMATS[name](TIMED_SHAPE)
     try:
         weight = torch.randn(weight_format.shape, device=device, dtype=_compute_dtype(device))
         parts, inputs = weight_format.encode(weight), weight[:TIMED_TOKENS]
