@@ -345,9 +345,9 @@ def test_a_closed_run_is_removed_only_once_its_successor_has_trained(unpack, ask
 def test_a_home_chats_with_and_without_a_record_of_its_precision(unpack, ask, monkeypatch):
     unpack("5fce951", "lora-b")
     monkeypatch.setattr("sys.stdin", io.TextIOWrapper(io.BytesIO()))
-    requested, choose = [], chat_models.choose_frozen_base
+    requested, choose = [], chat_models.frozen_base_on
     monkeypatch.setattr(
-        chat_models, "choose_frozen_base", lambda *given: requested.append(given[3]) or choose(*given)
+        chat_models, "frozen_base_on", lambda *given: requested.append(given[3]) or choose(*given)
     )
     ask("chat", "Hello", "--max-tokens", "2")
     remember_precision(next(Path("home/runs").glob("*/")), "cpu", "nf4")
