@@ -4,7 +4,6 @@ import pytest
 
 from gossamer.training.chat.decoding import Decoder, with_weights
 from gossamer.training.models.definition import host_tables, towers
-from gossamer.training.models.forward import fused_layers
 from tests.devices.runs import LORA, of_family, relative_error
 
 STREAMED = {"stream_from": "ram", "checkpoint_activations": True}
@@ -43,4 +42,4 @@ def test_spared_weights_do_not_change_a_step_or_an_answer(
     assert trainer.run_slice(1).loss == pytest.approx(expected.run_slice(1).loss, rel=tolerance)
     assert relative_error(trainer._gradient.cpu(), expected._gradient) < tolerance
     assert model.forward.packs
-    assert fused_layers.is_rms_norm(model.get_decoder().norm)
+    assert hasattr(model.get_decoder().norm, "plain_forward"), "it is fused"
