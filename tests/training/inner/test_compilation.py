@@ -60,9 +60,9 @@ def test_the_graphs_that_train_are_those_that_were_checked(tmp_path, monkeypatch
     called = []
 
     def backend(graph, inputs):
-        graphs.append(graph.code)
+        graphs.append(code := graph.print_readable(print_output=False))  # It includes checkpointed parts.
         compiled = torch._dynamo.lookup_backend("aot_eager")(graph, inputs)
-        return lambda *arguments: called.append(graph.code) or compiled(*arguments)
+        return lambda *arguments: called.append(code) or compiled(*arguments)
 
     monkeypatch.setattr(torch, "compile", lambda function, **_: compile_(function, backend=backend))
     trainer = run.trainer("cpu", checkpoint_activations=not lora)

@@ -193,22 +193,43 @@ def _attention(
     changes_scores = any(options.get(name) is not None for name in ("position_bias", "softcap"))
     is_plain = not (args or changes_scores or options.get("dropout")) and key.shape[2] == query.shape[2]
     heads = tuple((each.shape[1], each.shape[3]) for each in tensors)
-    kernel: Kernel | None
-    if not torch.compiler.is_compiling():
-        dtype = attention_dtype(device, given)
-        kernel = _kernel_for(attention_mask, device, dtype, heads) if is_plain else None
-    elif is_plain and not attention_mask.may_slide and (given, heads) in _with_flash_attention:
+    is_compiling = torch.compiler.is_compiling()
+    if is_compiling and is_plain and not attention_mask.may_slide and (given, heads) in _with_flash_attention:
         # It needs only a bound on the lengths, so one graph serves all batches.
-        dtype, kernel = given, flash_attention
-        attention_mask = Documents([query.shape[2]], attention_mask.offsets, lambda: None, None)
-    else:
-        uncompiled = torch.compiler.disable(_attention)  # type: ignore[no-untyped-call]
-        return uncompiled(original, module, query, key, value, attention_mask, *args, **options)
-    if kernel is None:
-        return original(module, query, key, value, attention_mask.dense_mask(), *args, **options)
+        bounded = Documents([query.shape[2]], attention_mask.offsets, lambda: None, None)
+        return _through(flash_attention, tensors, bounded, given, options.get("scaling")), None
+    attend = _attend_within_documents
+    if is_compiling:  # A graph would hold only for these documents' lengths.
+        attend = torch.compiler.disable(attend)  # type: ignore[no-untyped-call]
+    return attend(
+        original, module, tensors, attention_mask, given, heads if is_plain else None, args, options
+    )
+
+
+def _attend_within_documents(
+    original: Callable[..., Any],
+    module: Any,
+    tensors: Sequence[Tensor],
+    documents: Documents,
+    given: torch.dtype,
+    heads: Heads | None,
+    args: Sequence[Any],
+    options: dict[str, Any],
+) -> Any:
+    """Without ``heads``, the model's attention is not one that a kernel computes."""
+    device = tensors[0].device
+    dtype = attention_dtype(device, given)
+    if heads is None or (kernel := _kernel_for(documents, device, dtype, heads)) is None:
+        return original(module, *tensors, documents.dense_mask(), *args, **options)
+    return _through(kernel, tensors, documents, dtype, options.get("scaling")).to(given), None
+
+
+def _through(
+    kernel: Kernel, tensors: Sequence[Tensor], documents: Documents, dtype: torch.dtype, scale: float | None
+) -> Tensor:
     query_NHD, key_NHD, value_NHD = (each.transpose(1, 2).flatten(0, 1).to(dtype) for each in tensors)
-    outputs_NHD = kernel(query_NHD, key_NHD, value_NHD, attention_mask, options.get("scaling")).to(given)
-    return outputs_NHD.view(len(query), -1, *outputs_NHD.shape[1:]), None
+    outputs_NHD = kernel(query_NHD, key_NHD, value_NHD, documents, scale)
+    return outputs_NHD.view(len(tensors[0]), -1, *outputs_NHD.shape[1:])
 
 
 def _kernel_for(
