@@ -9,6 +9,7 @@ from msgspec.structs import replace
 from benchmarks.memory import cards
 from benchmarks.memory.models import MODELS, SMOLLM2_360M, continued_pretraining_spec
 from benchmarks.throughput.pretraining_estimate import SizedRun
+from gossamer.node.trainer.compiling import keep_triton_kernels
 from gossamer.training.devices import pinning
 from gossamer.training.devices.capabilities import detect_capabilities
 from gossamer.training.inner import language_task
@@ -114,9 +115,10 @@ def test_one_graph_serves_a_layer_for_any_documents(card, tmp_path, monkeypatch)
 
 
 @pytest.mark.parametrize("name", FORMATS)
-def test_a_quantized_layer_answers_without_its_decoded_matrix(card, name):
+def test_a_quantized_layer_answers_without_its_decoded_matrix(card, name, tmp_path):
     if name not in speeds_on(detect_capabilities(CUDA)):
         pytest.skip("the card has no kernels for it")
+    keep_triton_kernels(tmp_path)
     plain = torch.nn.Linear(4096, 4096, bias=False, device="meta")
     layer = FrozenLinear.replacing(plain, FORMATS[name]).to_empty(device="cuda")
     token = torch.ones(1, 1, 4096, dtype=torch.float16, device="cuda")
