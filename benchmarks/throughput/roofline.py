@@ -18,9 +18,6 @@ from gossamer.training.devices import speed
 PRODUCT_SHARE, ATTENTION_SHARE, BANDWIDTH_SHARE = 0.9, 0.4, 0.85
 """The assumed shares of a card's peak rates. Attention gets no credit for skipping the scores of later tokens."""
 
-EIGH_OPERATIONS, FP64_SHARE = 100, 1 / 64
-"""The assumed operations of Jacobi's method per cubed size, and the fp64 rate as a share of the fp32 rate."""
-
 WITHOUT_TRAFFIC = ("prim.", "empty", "_unsafe_view", "_local_scalar")
 
 
@@ -52,7 +49,6 @@ class Roofline(TorchDispatchMode):
         super().__init__()  # type: ignore[no-untyped-call]
         self.seconds: dict[str, float] = Counter()  # type: ignore[assignment]
         """By the kind of operator."""
-        self.kernels = 0
         self._card = card
 
     def __torch_dispatch__(self, operator: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
@@ -62,7 +58,6 @@ class Roofline(TorchDispatchMode):
             written = args[0] if "_foreach" in name and not result else result
             traffic = _bytes_of(result if "embedding" in name else (args, written)) / BANDWIDTH_SHARE
             self.seconds[kind] += max(arithmetic_s, traffic / self._card.bytes_per_s)
-            self.kernels += 1
         return result
 
 
@@ -76,15 +71,12 @@ def _arithmetic(operator: Any, args: Any, card: Card) -> tuple[str, float]:
         left, right = args[-2:]
         rate = card.fp32_operations_per_s if left.dtype == torch.float32 else card.operations_per_s
         return "products", 2 * left.numel() * right.shape[2] / PRODUCT_SHARE / rate
-    if operator.overloadpacket is aten._linalg_eigh:
-        operations = EIGH_OPERATIONS * args[0].numel() * args[0].shape[-1]
-        return "other", operations / FP64_SHARE / card.fp32_operations_per_s
     if "attention" in str(operator):
         products = 5 if "backward" in str(operator) else 2
         return "attention", 2 * products * args[0].numel() * args[0].shape[
             2
         ] / ATTENTION_SHARE / card.operations_per_s
-    return "dequantizing" if "dequantize" in str(operator) else "other", 0.0
+    return "other", 0.0
 
 
 def _bytes_of(values: Any) -> int:

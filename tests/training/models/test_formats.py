@@ -124,7 +124,8 @@ def test_adapters_are_compared_on_the_bases_that_an_export_would_have(base, name
     original = (
         run.trainer("cpu", base_dtype=autocast or "fp32", autocast=autocast).scorer.losses(weights).mean
     )
-    assert losses.rounded == pytest.approx(trainer.scorer.losses(weights).mean, abs=0.01)
+    tolerance = 0.01 if FORMATS[name].rounds_inputs else 1e-6  # An export does not round its inputs.
+    assert losses.rounded == pytest.approx(trainer.scorer.losses(weights).mean, abs=tolerance)
     assert 5 * abs(losses.original - original) < abs(losses.rounded - original)
 
 
