@@ -12,7 +12,7 @@ from gossamer.training.inner.memory.memory_estimate import memory_needed
 from gossamer.training.inner.planner import Preferences, plan_memory
 from gossamer.training.inner.step_cost import step_cost
 from gossamer.training.models.formats.table import BaseSetting, label_of
-from gossamer.training.replay.budget import time_factor
+from gossamer.training.replay.budget import AMPLE_TIME_SHARE, time_factor
 from gossamer.training.spec.adapter_pretraining import USUAL_TOKENS
 
 
@@ -42,7 +42,7 @@ class Estimate:
         self.plan = plan_memory(machine, work, Preferences(base_precision=job.base_precision, compiles=True))
         self.cost = step_cost(work, self.plan, machine.rates, is_compiled=not self.plan.stream_from)
         self.tokens_per_s = self.cost.tokens / self.cost.total_s
-        self.with_replay = self.tokens_per_s / time_factor(spec.replay_share)
+        self.with_replay = self.tokens_per_s / time_factor(spec.replay_share, AMPLE_TIME_SHARE)
         self.days = USUAL_TOKENS / self.with_replay / 86_400
         self.gib = memory_needed(machine, work, self.plan) / cards.GIB
         self.checkpointed = self.plan.checkpointed_layers(len(work.layers))

@@ -60,7 +60,7 @@ class AnswerOptions:
             "--temperature",
             min=0,
             max=10,
-            help="Sampling temperature; 0 always picks the likeliest token. Defaults to the model's own, or 0.7.",
+            help="Sampling temperature; 0 always picks the likeliest token. Defaults to the model's generation config.",
         ),
     ] = None
     max_tokens: Annotated[

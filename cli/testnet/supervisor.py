@@ -237,8 +237,10 @@ class Supervisor:
         if reporter.status is None or reporter.status.held_out_bytes != 0:
             async with self._showing("measuring its held-out loss"):
                 evaluation = await reporter.ask("evaluate", Evaluate(which=exported["which"]))
+                base = await reporter.ask("evaluate", Evaluate(which="base")) if plan.spec.lora else {}
             report = msgspec.structs.replace(
                 with_merged_loss(report, evaluation["loss"]),
+                start_loss=base.get("loss", report.start_loss),
                 held_out_bytes=evaluation["held_out_bytes"],
                 held_out_digest=evaluation["held_out_digest"],
                 alone=[await self._with_own_loss(result) for result in report.alone],

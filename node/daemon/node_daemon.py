@@ -283,7 +283,7 @@ async def _run(
         data.run,
         OverviewServer(node, commands.snapshot).run,
         partial(_log_progress, node, commands),
-        partial(_show_activity, context, commands, summary),
+        partial(_show_activity, context, commands, results, summary),
         partial(_finish, node, commands, results, summary, data, linger=linger),
         partial(_log_arrivals, commands),
         partial(recorder.run, commands.snapshot),
@@ -356,22 +356,25 @@ async def _finish(
         await trio.sleep(RESULT_EVERY_S)
 
 
-async def _show_activity(context: DaemonContext, commands: NodeHandlers, summary: RunSummary) -> None:
+async def _show_activity(
+    context: DaemonContext, commands: NodeHandlers, results: ResultRecorder, summary: RunSummary
+) -> None:
     ACTIVITY.follows_log = False
     milestones, skip_wait = Milestones(), context.home.adapt_commands("skip: gossamer start")
     while ACTIVITY.is_shown:
         status = commands.snapshot()
         TERMINAL.show(milestones.since_last(status))
-        if status.phase != "finished":
+        if status.measuring or (status.phase == "finished" and not summary.announced):
+            kind = f"measuring {results.measured}"
+            ACTIVITY.set(kind, f"{kind}: {ACTIVITY.of_trainer}".removesuffix(": "))
+        elif status.phase != "finished":
             kind, text = phase_text(status) if status.pause else status.phase, progress_text(status)
             if status.phase == "waiting" and status.waiting and TERMINAL.is_brief:
                 text = f"{text}; {skip_wait}"
             is_idle = status.pause is not None and status.pause.stage == "paused"
             ACTIVITY.set(kind, text, idle=is_idle, percent=progress_percent(status))
-        elif summary.announced:
-            ACTIVITY.set(status.phase, "finished; Ctrl-C stops the node", idle=True)
         else:
-            ACTIVITY.set("measuring the held-out loss")
+            ACTIVITY.set(status.phase, "finished; Ctrl-C stops the node", idle=True)
         await trio.sleep(ACTIVITY_EVERY_S)
 
 

@@ -10,6 +10,7 @@ from gossamer.common.errors import GossamerError
 from gossamer.gossip.stored_file import StoredFile
 from gossamer.node.curve.choice import choice_text
 from gossamer.node.daemon.model_access import ModelAccess
+from gossamer.node.daemon.monitoring.activity import ACTIVITY
 from gossamer.node.history.run_history import RunHistory
 from gossamer.node.home.config import MeasuredLoss
 from gossamer.node.home.folder import runtime_fix_for
@@ -42,6 +43,8 @@ class ResultRecorder:
         wanted: Collection[MeasuredLoss],
     ) -> None:
         self.measurements = measurements
+        self.measured = "the held-out loss"
+        """What is being measured."""
         self._node = node
         self._model = model
         self._history = history
@@ -118,6 +121,7 @@ class ResultRecorder:
     async def _compare(self, weights: Weights) -> None:
         if self.measurements.has_pair(weights.hash.hex()):
             return
+        self.measured = "the trained model"
         after = await self._model.ask(MeasureLoss(None), DocumentLosses, weights.tensors)
         comparison = compare(await self._initial_losses(), after, self._model.facts.base_precision)
         self.measurements = self.measurements.with_comparison(weights.hash.hex(), comparison)
@@ -127,6 +131,7 @@ class ResultRecorder:
     async def _initial_losses(self) -> DocumentLosses | None:
         if "start" not in self._wanted:
             return None
+        self.measured = "the model before training"
         try:
             return await self._model.ask(
                 MeasureLoss(None), DocumentLosses, await self._node.mode.initial_weights()
@@ -136,6 +141,7 @@ class ResultRecorder:
             return None
 
     async def _examples(self, weights: Weights) -> list[Example]:
+        self.measured, ACTIVITY.of_trainer = "the answers to a few questions", ""
         try:
             if not (after := await self._model.ask(AnswerHeldOut(), list[Answered], weights.tensors)):
                 return []

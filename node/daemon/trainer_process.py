@@ -108,6 +108,8 @@ class TrainerProcess:
                 getattr(log, level)(text, **fields)
             case Doing(text=text) if ACTIVITY.follows_log:
                 ACTIVITY.set(text)
+            case Doing(text=text):
+                ACTIVITY.of_trainer = text
             case Crash(failure=failure):
                 self._crash = failure.as_error()
             case None:

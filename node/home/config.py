@@ -371,8 +371,8 @@ class NodeConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
     fast_paths: Annotated[
         bool,
         _about(
-            "Train Hugging Face models with faster versions of some layers, each of which is checked at startup."
-            " Turn it off if that check crashes on your GPU."
+            "Train Hugging Face models with faster versions of some layers, each of which is checked at startup,"
+            " and generate text with a CUDA graph. Turn it off if a check crashes on your GPU."
         ),
     ] = True
     compile: Annotated[
@@ -386,9 +386,9 @@ class NodeConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
     measure: Annotated[
         tuple[MeasuredLoss, ...],
         _about(
-            "Held-out losses to measure: start (the model before the run), own (this node's weights at the end),"
-            " merged (the final merged model) and curve (merges during the run, on a sample, for at most 3% of"
-            " training time; this also keeps the best merge on disk). The verdict"
+            "Held-out losses to measure: start (the model before the run), own (this node's weights at the end,"
+            " unless it trained alone), merged (the final merged model) and curve (merges during the run, on a sample,"
+            " for at most 3% of training time; this also keeps the best merge on disk). The verdict"
             " and the example answers at the end need both start and merged.",
             max_length=4,
         ),

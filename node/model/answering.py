@@ -21,9 +21,7 @@ def check_model_kind(spec: RunSpec) -> None:
     if spec.is_custom:
         raise needs_program(spec, "has a model that Gossamer cannot chat with")
     if isinstance(spec.model, MlpSpec):
-        raise ChatError(
-            "this run's model cannot chat", why="it is a classifier", fix="evaluate it instead: gossamer eval"
-        )
+        raise cannot_generate()
     if isinstance(spec.model, GptSpec):
         raise ChatError(
             "this run's model cannot chat",
@@ -33,6 +31,14 @@ def check_model_kind(spec: RunSpec) -> None:
                 "or fine-tune a pretrained model on conversations: gossamer run --model NAME --data FILE",
             ],
         )
+
+
+def cannot_generate() -> ChatError:
+    return ChatError(
+        "this run's model cannot generate text",
+        why="it is a classifier",
+        fix="evaluate it instead: gossamer eval",
+    )
 
 
 def check_template(chat_format: ChatFormat, name: str | None = None) -> None:
@@ -62,11 +68,10 @@ def begin_answer(chat_format: ChatFormat, decoder: Decoder, request: Chat) -> An
         think=request.think,
         raw=request.raw,
     )
-    sampling = chat_format.sampling
-    if request.temperature is not None:
-        sampling = replace(sampling, temperature=request.temperature)
+    given = {"temperature": request.temperature, "max_new_tokens": request.max_tokens}
+    sampling = replace(chat_format.sampling, **{key: each for key, each in given.items() if each is not None})  # type: ignore[arg-type]
     seed = secrets.randbelow(SEED_MAX) if request.seed is None else request.seed
-    return Answer(decoder, chat_format.tokenizer, prompt, sampling, max_tokens=request.max_tokens, seed=seed)
+    return Answer(decoder, chat_format.tokenizer, prompt, sampling, seed=seed)
 
 
 def reply_of(answer: Answer, which: ModelKind | None) -> ChatReply:

@@ -26,6 +26,7 @@ from gossamer.node.runs.stored_run import StoredRun
 from gossamer.node.runs.trained_data import read_trained_data
 from gossamer.node.runs.trained_precision import trained_precision
 from gossamer.training.chat.decoding import Decoder, with_weights
+from gossamer.training.chat.graph import allow_graphs
 from gossamer.training.chat.memory import frozen_base_on
 from gossamer.training.chat.prompts import ChatFormat
 from gossamer.training.devices.selection import resolve_device
@@ -99,6 +100,7 @@ async def load_last_result(
         folder=folder,
         frozen=frozen_base_on(target, pretrained, folder, dtype),
     )
+    allow_graphs(tuned.model, config.fast_paths)
     layout = ParameterLayout.of(tuned.model, run.spec.exchange.fragments)
 
     async def load(kind: ModelKind) -> Any:
@@ -121,9 +123,10 @@ def load_named(name: str, base: Path | None, config: NodeConfig, *, must_chat: b
     is_learned = has_learned_template(
         named.pretrained, named.weights_folder, has_adapters=bool(named.adapters)
     )
-    chat_format = ChatFormat(with_template_marked(named.pretrained, is_learned=is_learned), style=None)
+    chat_format = ChatFormat(with_template_marked(named.pretrained, is_learned=is_learned))
     if must_chat:
         check_template(chat_format, name)
     dtype = dtype_of(config.base_precision)
     frozen = frozen_base_on(target, named.pretrained, named.weights_folder, dtype)
-    return LoadedModel(chat_format, named.load(frozen, target))
+    allow_graphs(model := named.load(frozen, target), config.fast_paths)
+    return LoadedModel(chat_format, model)

@@ -10,6 +10,7 @@ from gossamer.common.out_of_memory import explain_out_of_memory
 from gossamer.node.base.base import build_builtin_model
 from gossamer.node.home.config import NodeConfig
 from gossamer.node.home.folder import Home
+from gossamer.node.model.answering import cannot_generate
 from gossamer.node.model.chat_models import LoadedModel, load_last_result, load_named
 from gossamer.node.model.chat_request import Sample
 from gossamer.node.model.choosing import choose_trained
@@ -19,10 +20,10 @@ from gossamer.node.runs.past_runs import PastRun
 from gossamer.node.runs.stored_run import StoredRun
 from gossamer.node.runs.trained_data import read_trained_data
 from gossamer.p2p.identity.keys import Identity
-from gossamer.training.inner.tasks import byte_continuer, cannot_generate
+from gossamer.training.chat.continuation import Continuer
+from gossamer.training.chat.decoding import Decoder, with_weights
 from gossamer.training.layout import ParameterLayout
 from gossamer.training.spec.models import GptSpec, HuggingFaceSpec
-from gossamer.training.tokens.continuation import Continuer
 
 
 def sample_named(name: str, base: Path | None, config: NodeConfig, request: Sample) -> dict[str, Any]:
@@ -50,21 +51,20 @@ async def sample_stored(home: Home, run: PastRun, config: NodeConfig, request: S
             which, stored.chosen_best, partial(stored_weights, stored, layout)
         )
         weights = layout.views(values)
-    continuer, began_s = byte_continuer(model, weights, spec.model.context, spec.seed), time.process_time()
-    text = continuer.bytes_after(request.prompt.encode(), request.count, request.temperature)
-    cpu_s = time.process_time() - began_s
-    return {"text": text.decode(errors="replace"), "cpu_s": cpu_s, "question": None, "which": which}
+    continuer = Continuer(Decoder(with_weights(model, weights)), None, spec.model.context, spec.seed)
+    began_s, text = (
+        time.process_time(),
+        continuer.text_after(request.prompt, request.count, request.temperature),
+    )
+    return {"text": text, "cpu_s": time.process_time() - began_s, "question": None, "which": which}
 
 
 def _sample(model: LoadedModel, request: Sample, context: int, seed: int, *, chats: bool) -> dict[str, Any]:
     began_s, question = time.process_time(), request.question(chats=chats)
     if question is None:
-        continuer, start = Continuer(model.decoder.next_logits, context, seed), model.format.start_tokens
+        continuer = Continuer(model.decoder, model.format, context, seed)
         with explain_out_of_memory("running the model", remedy="ask for less text: --count 100"):
-            data = continuer.text_after(
-                request.prompt, request.count, request.temperature, model.format.tokenizer, start
-            )
-        text = data.decode(errors="replace")
+            text = continuer.text_after(request.prompt, request.count, request.temperature)
     else:
         answer = model.answer(request.as_chat(question, seed), lambda _: None).text
         text = answer.encode()[: request.count].decode(errors="ignore")

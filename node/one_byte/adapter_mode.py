@@ -151,13 +151,6 @@ class AdapterMode(OneByteMode):
             return replace(beat, state=PAUSED if self._node.options.trains else KEEPING)
         return beat
 
-    async def _train(self) -> None:
-        try:
-            await self._losses.measure_start()
-        except GossamerError as error:
-            log.warning("cannot measure the initial held-out loss", reason=error.what)
-        await super()._train()
-
     async def _rest(self) -> None:
         node = self._node
         while not await self._has_work():
@@ -276,6 +269,10 @@ class AdapterMode(OneByteMode):
 
     async def wait_finished(self) -> None:
         await super().wait_finished()
+        try:
+            await self._losses.measure_start()
+        except GossamerError as error:
+            log.warning("cannot measure the initial held-out loss", reason=error.what)
         await self._losses.measure_end()
 
     async def _follow_result(self) -> None:

@@ -30,7 +30,7 @@ from gossamer.training.spec.privacy import PRIVATE_STEPS_MAX
 from gossamer.training.spec.recommended import MERGE_STEPS_MIN, merge_steps
 from gossamer.training.spec.run_spec import RunSpec, SpecError
 from gossamer.training.spec.schedules import Schedule
-from gossamer.training.spec.sections import NpzDataSpec, StdlibDataSpec
+from gossamer.training.spec.sections import HELD_OUT_BYTES_MAX, NpzDataSpec, StdlibDataSpec
 from gossamer.training.spec.step_plan import StepPlan
 
 WARMUP_SHARE_MAX = 1 / 3
@@ -40,8 +40,13 @@ SHARED_STEPS_MIN = 200
 """Dividing fewer steps would leave each member too few to learn."""
 PRIVATE_COST = 1.2
 """The time of a private step, relative to an ordinary one with the same tokens."""
-EVALUATIONS = 3
-"""A node measures the held-out loss of the initial weights, its own final weights and the final merge."""
+EVALUATIONS, SCORINGS = 3, 2
+"""A node measures the held-out loss of the initial weights, its own final weights and the final merge. A Hugging Face
+model is also scored, before and after.
+"""
+HELD_OUT_BYTES_MIN = 16 << 10
+FORGETTING_BYTES = 128 << 10
+"""Watching for forgetting takes about as long as a pass over this much: the general text, and the chat check."""
 
 
 Doing = Callable[[str], object]
@@ -161,6 +166,14 @@ class Length:
             )
         return replace(self, spec=spec)
 
+    def with_held_out_for(self, tokens: int) -> Length:
+        """The result takes several passes over the held-out text, which should not outlast a run of ``tokens``."""
+        data, most = self.spec.data, max(HELD_OUT_BYTES_MIN, tokens // 2)
+        if isinstance(data, NpzDataSpec) or not most < data.held_out_bytes < HELD_OUT_BYTES_MAX:
+            return self  # The maximum stands for a share that the user has chosen.
+        data = msgspec.structs.replace(data, held_out_bytes=most)
+        return replace(self, spec=msgspec.structs.replace(self.spec, data=data))
+
     def with_epochs(self, epochs: float) -> Length:
         """Return this length changed to ``epochs``. With shared data, that holds for any number of members."""
         if self.spec.shared_data is None:
@@ -220,7 +233,10 @@ class Length:
         held_out_bytes = self.spec.data.held_out_bytes
         if isinstance(self.epoch, Epoch):
             held_out_bytes = min(held_out_bytes, self.epoch.held_out_bytes)
-        return EVALUATIONS * evaluation_steps(self.spec, held_out_bytes)
+        passes = EVALUATIONS + SCORINGS * isinstance(self.spec.model, HuggingFaceSpec)
+        return evaluation_steps(
+            self.spec, passes * held_out_bytes + FORGETTING_BYTES * self.spec.measures_forgetting
+        )
 
 
 def plan_length(
@@ -267,9 +283,11 @@ def plan_length(
         elif options.steps is not None:
             length = length.with_steps(options.steps)
         if fit and options.time_s is not None:
-            length = length.with_steps(with_time(length).steps_for_time(options.time_s))
+            length = length.with_steps(with_time(length).with_held_out_for(0).steps_for_time(options.time_s))
         if fit:
             length = fit(length)
+        if fit and (options.steps or options.time_s):
+            length = length.with_held_out_for(length.tokens)
         if timed:
             length = with_time(length)
     return length if options.time_s is None else length.with_steps(length.steps_for_time(options.time_s))

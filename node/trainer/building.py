@@ -38,6 +38,7 @@ from gossamer.node.trainer.device_team import DeviceTeam
 from gossamer.node.trainer.other_ranks import Load, Loaded, raise_failure
 from gossamer.node.trainer.protocol import Prepare
 from gossamer.node.trainer.resumed_plan import plan_resuming
+from gossamer.training.chat.graph import allow_graphs
 from gossamer.training.data.files.remote import with_retries
 from gossamer.training.data.loading.location import DataLocation, PrivacyAccount
 from gossamer.training.data.loading.user_data import UserData
@@ -183,6 +184,7 @@ def build_trainer[T: Trainer](
             spec, config, data_location(setup.data_folder, config, spec), peer, pretrained, plan, folder
         )
         set_activity("loading the model")
+        allow_graphs(task.model, config.fast_paths, config.memory_bytes_max)
         trainer = kind(spec, task, plan, run=run_id(spec), peer=peer)
     work = workload_of(spec, pretrained.config if pretrained else None)
     may_compile = not (

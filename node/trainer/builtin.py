@@ -252,6 +252,7 @@ class TrainerServer:
         self.trainer = trainer
         self._service = ModelService(self._builder.spec, trainer.scorer, self._builder.peer)
         self._commands = LearnerCommands(trainer, lambda: self._endpoint.buffer, self._moved)
+        trainer.scorer.progress = self._show
         trainer.should_yield = self._should_yield
         trainer.should_suspend = lambda: time.perf_counter() >= self._suspend_at_s
         freeze_heap()

@@ -388,7 +388,7 @@ class Log(Message, frozen=True):
 
 
 class Doing(Message, frozen=True):
-    """The current startup activity."""
+    """The current startup activity, or how far a measurement has come."""
 
     text: str
 

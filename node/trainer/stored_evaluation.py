@@ -25,6 +25,7 @@ from gossamer.node.runs.stored_run import StoredRun
 from gossamer.node.trainer.building import data_location
 from gossamer.node.trainer.resumed_plan import plan_resuming
 from gossamer.p2p.identity.keys import Identity
+from gossamer.training.chat.graph import allow_graphs
 from gossamer.training.inner.batch_runner import BatchRunner
 from gossamer.training.inner.document_losses import BaseLosses, HeldOutScorer
 from gossamer.training.inner.precision import MixedPrecision
@@ -90,5 +91,6 @@ async def _load(home: Home, run: PastRun, config: NodeConfig, peer: str) -> Held
             pretrained=pretrained,
             folder=folder / FOLDER if pretrained else None,
         )
+    allow_graphs(task.model, config.fast_paths, config.memory_bytes_max)
     precision = MixedPrecision(task.model, task.device, plan.autocast if plan else None)
     return HeldOutScorer(task, BatchRunner(task.model, precision, plan, batch=spec.train.batch, accumulate=1))

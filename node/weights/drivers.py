@@ -67,13 +67,14 @@ class BuiltinDriver:
             await self._wait_for_trainer()
             if self._node.is_stopping:
                 return
-        if (
-            self._mode.is_pretrained()
-            and self._mode.merge_host.progress.based_on == self._mode.merge_host.genesis
-        ):
-            await self._mode.merges.measure_start()
-        await self._mode.recorder.begin(
-            lambda: self._mode.trainer.step == 0 and self._mode.merger.head_record is None
+        mode, host = self._mode, self._mode.merge_host
+        # With adapters, the untrained model stays at hand, so nothing is measured before the first step.
+        has_adapters = bool(self._node.spec.lora)
+        if mode.is_pretrained() and host.progress.based_on == host.genesis and not has_adapters:
+            await mode.merges.measure_start()
+        await mode.recorder.begin(
+            lambda: mode.trainer.step == 0 and mode.merger.head_record is None,
+            host.state if has_adapters else None,
         )
         slice_steps = 1
         # No step may follow the last checkpoint.

@@ -198,9 +198,13 @@ static atomic_long waits;
 
 long empty_driver_waits(void) { return waits; }
 
+/* As on a real card, a thread that records a graph cannot wait. */
+static _Thread_local cudaStream_t recorded_stream;
+static atomic_ullong recordings;
+
 cudaError_t cudaDeviceSynchronize(void) {
     waits++;
-    return cudaSuccess;
+    return recorded_stream ? cudaErrorStreamCaptureUnsupported : cudaSuccess;
 }
 
 cudaError_t cudaStreamSynchronize(cudaStream_t stream) { return cudaDeviceSynchronize(); }
@@ -213,9 +217,36 @@ cudaError_t cudaEventElapsedTime(float *milliseconds, cudaEvent_t start, cudaEve
 }
 
 cudaError_t cudaStreamIsCapturing(cudaStream_t stream, enum cudaStreamCaptureStatus *status) {
-    *status = cudaStreamCaptureStatusNone;
+    *status = stream && stream == recorded_stream ? cudaStreamCaptureStatusActive : cudaStreamCaptureStatusNone;
     return cudaSuccess;
 }
+
+cudaError_t cudaStreamGetCaptureInfo(cudaStream_t stream, enum cudaStreamCaptureStatus *status, unsigned long long *id,
+                                     cudaGraph_t *graph, const cudaGraphNode_t **last, const cudaGraphEdgeData **edges,
+                                     size_t *count) {
+    if (id) *id = recordings;
+    if (count) *count = 0;
+    return cudaStreamIsCapturing(stream, status);
+}
+
+cudaError_t cudaStreamBeginCapture(cudaStream_t stream, enum cudaStreamCaptureMode mode) {
+    recorded_stream = stream;
+    recordings++;
+    return cudaSuccess;
+}
+
+cudaError_t cudaStreamEndCapture(cudaStream_t stream, cudaGraph_t *graph) {
+    recorded_stream = NULL;
+    MAKES_HANDLE(graph)
+}
+
+cudaError_t cudaGraphGetNodes(cudaGraph_t graph, cudaGraphNode_t *nodes, size_t *count) {
+    *count = 1;
+    return cudaSuccess;
+}
+
+cudaError_t cudaGraphInstantiateWithFlags(cudaGraphExec_t *ready, cudaGraph_t graph, unsigned long long flags)
+    MAKES_HANDLE(ready)
 
 cudaError_t cudaDeviceGetStreamPriorityRange(int *lowest, int *highest) {
     *lowest = 0;

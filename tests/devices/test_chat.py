@@ -8,6 +8,7 @@ from gossamer.node.model.service import ModelService
 from gossamer.training.chat.decoding import Decoder, with_weights
 from tests.devices.runs import make_run
 from tests.devices.stand_in import NAME
+from tests.training.chat.generating import logits_after
 
 
 def test_decoding_with_weights_from_the_cpu(device, lora_run):
@@ -17,7 +18,7 @@ def test_decoding_with_weights_from_the_cpu(device, lora_run):
     on_cpu, on_device = (Decoder(with_weights(trainer.task.model, weights)) for trainer in trainers)
     for tokens in ([5, 6, 7], [5, 6, 7, 8], [5, 6, 9, 9]):
         torch.testing.assert_close(
-            on_device.next_logits(tokens), on_cpu.next_logits(tokens), atol=1e-3, rtol=0
+            logits_after(on_device, tokens), logits_after(on_cpu, tokens), atol=1e-3, rtol=0
         )
 
 

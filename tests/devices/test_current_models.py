@@ -5,6 +5,7 @@ import pytest
 from gossamer.training.chat.decoding import Decoder, with_weights
 from gossamer.training.models.definition import host_tables, towers
 from tests.devices.runs import LORA, of_family, relative_error
+from tests.training.chat.generating import logits_after
 
 STREAMED = {"stream_from": "ram", "checkpoint_activations": True}
 
@@ -36,7 +37,7 @@ def test_spared_weights_do_not_change_a_step_or_an_answer(
     assert max(each.untyped_storage().nbytes() for each in [*tables, *frozen]) <= 4
     tolerance = 1e-3 if dtype == "fp32" else 0.3
     logits = (
-        Decoder(with_weights(each.task.model, {})).next_logits([7, 8, 9]) for each in (trainer, expected)
+        logits_after(Decoder(with_weights(each.task.model, {})), [7, 8, 9]) for each in (trainer, expected)
     )
     assert relative_error(*logits) < tolerance
     assert trainer.run_slice(1).loss == pytest.approx(expected.run_slice(1).loss, rel=tolerance)

@@ -17,6 +17,7 @@ from gossamer.training.models.streaming.loading import stream_of
 from gossamer.training.models.streaming.self_test import StreamingError
 from tests.devices.runs import relative_error
 from tests.devices.stand_in import NAME
+from tests.training.chat.generating import continuation, logits_after
 from tests.training.streamed_runs import KINDS, gradient_of, make_run, with_layers
 
 FROM_DISK = {"rows": 1, "stream_from": "disk"}
@@ -107,10 +108,12 @@ def test_evaluation_sampling_and_chat_use_the_streamed_layers(device, run_of):
         trainer = run_of("dense").trainer(device, **plan)
         values = 0.1 * torch.randn(trainer.layout.total, generator=torch.Generator().manual_seed(0))
         chat = Decoder(with_weights(trainer.task.model, trainer.layout.views(values)))
-        chat.next_logits([5, 6, 7])
+        logits_after(chat, [5, 6, 7])
         losses = torch.cat([piece(values) for piece in trainer.held_out_sample().pieces])
-        text = trainer.task.sample(trainer.layout.views(values.to(device)), b"file", 4, 0.0)
-        results.append((trainer.evaluate(values), losses, chat.next_logits([5, 6, 7, 8]), list(text)))
+        text = continuation(trainer.spec, trainer.task, trainer.layout.views(values), "file", 4, 0.0)
+        results.append(
+            (trainer.evaluate(values), losses, logits_after(chat, [5, 6, 7, 8]), list(text.encode()))
+        )
         assert trainer.run_slice(1).loss > 0
     torch.testing.assert_close(*results, rtol=1e-3, atol=1e-4)
 
@@ -141,7 +144,7 @@ def wide_run(tmp_path_factory):
 def test_running_out_of_memory_streams_more_layers(stand_in, wide_run, log_entries, activity):
     roomy, tight = (wide_run.trainer(NAME, rows=1, checkpoint_activations=True) for _ in range(2))
     chat = Decoder(with_weights(tight.task.model, {}))
-    logits = Decoder(with_weights(roomy.task.model, {})).next_logits([5, 6])
+    logits = logits_after(Decoder(with_weights(roomy.task.model, {})), [5, 6])
 
     def result_of(trainer):
         return (
@@ -155,4 +158,4 @@ def test_running_out_of_memory_streams_more_layers(stand_in, wide_run, log_entri
     assert "out of memory: streaming more of the base model's layers" in events
     assert "layer streaming passed its self-test" in events
     if activity == "evaluation":
-        assert torch.equal(chat.next_logits([5, 6]), logits)
+        assert torch.equal(logits_after(chat, [5, 6]), logits)

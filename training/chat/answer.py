@@ -2,9 +2,8 @@
 
 from typing import Any, Literal
 
-import torch
-
 from gossamer.training.chat.decoding import Decoder
+from gossamer.training.chat.lockstep import Lockstep, until
 from gossamer.training.chat.prompts import Prompt
 from gossamer.training.chat.sampling import Sampling
 
@@ -46,45 +45,31 @@ class TextStream:
 
 
 class Answer:
-    """An answer in progress. Call ``step`` until ``finish_reason`` is set."""
+    """An answer in progress, which is a batch of one. Call ``step`` until ``finish_reason`` is set."""
 
     def __init__(
-        self,
-        decoder: Decoder,
-        tokenizer: Any,
-        prompt: Prompt,
-        sampling: Sampling,
-        *,
-        max_tokens: int | None,
-        seed: int,
+        self, decoder: Decoder, tokenizer: Any, prompt: Prompt, sampling: Sampling, *, seed: int
     ) -> None:
         self.prompt = prompt
         self.text = ""
         self.token_count = 0
         self.finish_reason: Literal["stop", "length", "context"] | None = None
-        """Whether the model ended its turn, reached ``max_tokens`` or filled the context."""
-        self._decoder = decoder
+        """Whether the model ended its turn, reached its limit of tokens or filled the context."""
         self._stream = TextStream(tokenizer)
-        self._sampling = sampling
-        self._max_tokens = max_tokens
-        self._generator = torch.Generator().manual_seed(seed)
-        self._tokens = list(prompt.tokens)
+        sampling = sampling.ending_at(prompt.stop_tokens)
+        texts = Lockstep(decoder, [until(prompt.tokens, sampling, tokenizer)], sampling, seed=seed)
+        self._writing, self._passes = texts.writings[0], texts.passes(prompt.context - 1)
 
     def step(self) -> str:
         """Generate a token and return the text that it adds, which may be empty."""
-        token = self._sampling.choose(self._decoder.next_logits(self._tokens), self._tokens, self._generator)
-        text = ""
-        if token in self.prompt.stop_tokens:
-            self.finish_reason = "stop"
-        else:
-            self._tokens.append(token)
-            self.token_count += 1
-            text = self._stream.add(token)
-            if self.token_count == self._max_tokens:
-                self.finish_reason = "length"
-            elif len(self._tokens) == self.prompt.context:
-                self.finish_reason = "context"
-        if self.finish_reason:
+        next(self._passes, None)
+        end, tokens = self._writing.end, self._writing.tokens
+        added = end.rest if end else tokens[-1:]
+        self.token_count += len(added)
+        text = "".join(map(self._stream.add, added))
+        if end or len(tokens) == self.prompt.context:
+            self.finish_reason = end.reason if end else "context"
+            self._passes.close()
             text += self._stream.flush()
         if not self.text:
             text = text.lstrip()  # Some templates leave the space after the role's name to the model.

@@ -1,22 +1,22 @@
 """Measures whether a model still chats: its loss on the untrained model's answers, and how many of its own end."""
 
-from collections.abc import Iterator, Mapping, Sequence
+import itertools
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import cached_property
-from typing import Any, NamedTuple
+from typing import Any
 
 import numpy as np
 from torch import Tensor
 
-from gossamer.training.chat.decoding import with_weights, without_adapters
-from gossamer.training.chat.lockstep import Lockstep, until
+from gossamer.training.chat.decoding import Decoder, with_weights, without_adapters
+from gossamer.training.chat.lockstep import Lockstep, Writing, until
 from gossamer.training.chat.prompts import ChatFormat
 from gossamer.training.data.batches.windows import IGNORE_INDEX
 from gossamer.training.data.documents import ChatMessage
 from gossamer.training.models.adapters import lora
 from gossamer.training.tokens.dataset import PackedSequences
 
-ANSWER_TOKENS_MAX = 256
-AT_ONCE = 25
+ANSWER_TOKENS_MAX, THINKING_TOKENS_MAX = 256, 1000
 
 QUESTIONS = (
     "Name a fruit that grows in cold countries.",
@@ -47,56 +47,57 @@ QUESTIONS = (
 """Model-written, and of kinds that no replayed question begins with."""
 
 
-class _Answer(NamedTuple):
-    tokens: list[int]
-    """Those of the prompt and of the answer, including its end."""
-    prompt_length: int
-    has_ended: bool
-
-
 class ChatCheck:
-    """``model`` has adapters. Answers are sampled as in a chat, without thinking. The methods raise GossamerError."""
+    """``model`` has adapters. Answers are written as in a chat, with the least thinking that the model allows.
+
+    The methods raise GossamerError.
+    """
 
     def __init__(self, chat_format: ChatFormat, model: Any, questions: Sequence[str] = QUESTIONS) -> None:
-        think, context = False if chat_format.can_switch_thinking else None, chat_format.context(None)
+        think, context = chat_format.least_thinking, chat_format.context(None)
         self._prompts = [
             chat_format.prompt([ChatMessage("user", each)], context=context, max_tokens=None, think=think)
             for each in questions
         ]
-        self._sampling = chat_format.sampling
-        self._model = model
+        self._tokenizer, self._model = chat_format.tokenizer, model
+        self._sampling = chat_format.sampling.ending_at(self._prompts[0].stop_tokens)
+        self._tokens_max = THINKING_TOKENS_MAX if chat_format.always_thinks else ANSWER_TOKENS_MAX
+        self.progress: Callable[[str], None] = lambda _: None
 
     def former_answers(self) -> Iterator[PackedSequences]:
+        """Yield the untrained model's answers. Their targets are drawn from its plain distribution.
+
+        The expected rise of the loss is thus the KL divergence, which sharper logits cannot lower.
+        """
         return map(_as_sequence, self._former)
 
     def endings(self, weights: Mapping[str, Tensor]) -> list[bool]:
         """Let the model with these trained ``weights`` answer, and return whether each answer ends."""
         is_untrained = lora.change_nothing(weights)
         answers = self._former if is_untrained else self._answers(with_weights(self._model, weights))
-        return [each.has_ended for each in answers]
+        return [each.end is not None and each.end.reason == "stop" for each in answers]
 
     @cached_property
-    def _former(self) -> list[_Answer]:
+    def _former(self) -> list[Writing]:
         return self._answers(without_adapters(self._model))
 
-    def _answers(self, model: Any) -> list[_Answer]:
-        answers = []
-        for first in range(0, len(self._prompts), AT_ONCE):
-            prompts = self._prompts[first : first + AT_ONCE]
-            scripts = [until([*each.tokens], each.stop_tokens, ANSWER_TOKENS_MAX) for each in prompts]
-            texts = Lockstep(model, scripts, self._sampling, seed=first)
-            for _ in texts.passes(prompts[0].context - 1):
-                pass
-            for prompt, writing in zip(prompts, texts.writings, strict=True):
-                end = [] if writing.result is None else [writing.result]
-                answers.append(_Answer(writing.tokens + end, len(prompt.tokens), bool(end)))
+    def _answers(self, model: Any) -> list[Writing]:
+        decoder, prompts, answers = Decoder(model), self._prompts, list[Writing]()
+        length = min(prompts[0].context - 1, max(len(each.tokens) for each in prompts) + self._tokens_max)
+        for batch in itertools.batched(prompts, decoder.rows_in_memory(length), strict=False):
+            scripts = [
+                until(each.tokens, self._sampling, self._tokenizer, self._tokens_max) for each in batch
+            ]
+            texts = Lockstep(decoder, scripts, self._sampling, seed=len(answers), draws=1)
+            for done, _ in enumerate(texts.passes(length), texts.shared):
+                self.progress(f"answering {len(batch)} questions, token {done} of at most {length}")
+            answers += texts.writings
         return answers
 
 
-def _as_sequence(answer: _Answer) -> PackedSequences:
-    tokens_1T = np.array([answer.tokens], np.int32)
-    targets_1T = tokens_1T[:, 1:].astype(np.int64)
-    targets_1T[:, : answer.prompt_length - 1] = IGNORE_INDEX
-    return PackedSequences(
-        tokens_1T[:, :-1], np.arange(targets_1T.shape[1], dtype=np.int32)[None], targets_1T
-    )
+def _as_sequence(answer: Writing) -> PackedSequences:
+    tokens_1T = np.array([answer.tokens[: answer.read]], np.int32)
+    targets_1T = np.full(tokens_1T.shape, IGNORE_INDEX)
+    if count := max(0, answer.read - answer.start + 1):
+        targets_1T[0, -count:] = np.ravel(answer.draws[-count:])
+    return PackedSequences(tokens_1T, np.arange(answer.read, dtype=np.int32)[None], targets_1T)

@@ -3,14 +3,29 @@
 import copy
 import inspect
 from collections import OrderedDict
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping
+from functools import partial
 from typing import Any
 
+import numpy as np
 import torch
+from numpy.typing import NDArray
 from torch import Tensor, nn
 
+from gossamer.training.chat.graph import PassGraph, suits_graph
+from gossamer.training.data.batches.windows import on_device
+from gossamer.training.devices.allocator import spare_memory
 from gossamer.training.models.adapters import lora
 from gossamer.training.models.streaming.loading import stream_of
+
+type Tokens = NDArray[np.int64]
+
+GRAPH_PASSES_MIN, GRAPH_PASSES_MAX = 16, 1024
+"""Fewer would not repay the recording. Every pass reads the whole cache, so a longer text gets a new one."""
+PLAIN_ROWS, ROWS_MULTIPLE, ROWS_MAX = 32, 8, 256
+MEMORY_SHARE = 0.75
+"""The rest of the free memory is for the evaluations and merges between two passes."""
+LOGITS_COPIES = 8
 
 _CACHE_ARGUMENTS = ("cache", "past_key_values", "cache_params", "state")
 """The name under which models take and return their cache, then the earlier ones of attention, Mamba and RWKV."""
@@ -27,7 +42,7 @@ def with_weights(model: nn.Module, weights: Mapping[str, Tensor]) -> nn.Module:
         for name, parameter in model.named_parameters()
         if name in weights
     }
-    result = _copy_modules(model, replacements)
+    result = copy_modules(model, replacements)
     if (stream := stream_of(model)) is not None:
         stream.serve_copy(result)
     return result
@@ -46,17 +61,18 @@ def for_cpu_weights(model: nn.Module) -> nn.Module:
         id(each): nn.Parameter(torch.empty(0) if each.requires_grad else each.cpu(), requires_grad=False)
         for each in model.parameters()
     }
-    return _copy_modules(model, replacements).cpu()
+    return copy_modules(model, replacements).cpu()
 
 
-def _copy_modules(module: nn.Module, replacements: Mapping[int, nn.Parameter]) -> nn.Module:
+def copy_modules(module: nn.Module, replacements: Mapping[int, nn.Parameter]) -> nn.Module:
+    """``replacements`` are found by the ids of the original parameters."""
     result = copy.copy(module)
     vars(result).pop("forward", None)  # Activation checkpointing and streaming bind this to the original.
     vars(result).update(
         _parameters={name: replacements.get(id(own), own) for name, own in module._parameters.items()},
         _buffers=dict(module._buffers),
         _modules={
-            name: None if child is None else _copy_modules(child, replacements)
+            name: None if child is None else copy_modules(child, replacements)
             for name, child in module._modules.items()
         },
         _forward_pre_hooks=OrderedDict(),
@@ -65,91 +81,95 @@ def _copy_modules(module: nn.Module, replacements: Mapping[int, nn.Parameter]) -
     return result
 
 
-class _CachedModel:
-    def __init__(self, model: Any) -> None:
-        self._model = model
-        self._device = model.get_input_embeddings().weight.device
-        arguments = inspect.signature(model.forward).parameters
-        self._cache_argument = next((name for name in _CACHE_ARGUMENTS if name in arguments), "")
-        self._options = {"logits_to_keep": 1} if "logits_to_keep" in arguments else {}
-
-    @torch.inference_mode()
-    def __call__(self, rows: Sequence[Sequence[int]], cache: Any) -> tuple[Tensor, Any]:
-        """Return the logits (rows, V) after the last token of each row, and the new cache."""
-        output = self._model(
-            input_ids=torch.tensor(rows, device=self._device),
-            use_cache=bool(self._cache_argument),
-            **({} if cache is None else {self._cache_argument: cache}),
-            **self._options,
-        )
-        return output.logits[:, -1].float(), output.get(self._cache_argument)
-
-
-class BatchDecoder:
-    """Extends several sequences of equal length."""
-
-    def __init__(self, model: Any) -> None:
-        self._model = _CachedModel(model)
-        self._cache: Any = None
-        self._rows: list[list[int]] = []
-        self._kept: list[int] = []
-        """The rows that are still wanted. Some caches cannot drop the others."""
-
-    def advance(self, tokens: Sequence[list[int]]) -> Tensor:
-        """Append equally many ``tokens`` to each sequence, and return the fp32 logits (sequences, V) of the next."""
-        if not self._rows:
-            self._rows, self._kept = [[] for _ in tokens], list(range(len(tokens)))
-        added = dict(zip(self._kept, tokens, strict=True))
-        new = [added.get(number, tokens[0]) for number in range(len(self._rows))]
-        for row, more in zip(self._rows, new, strict=True):
-            row += more
-        logits_BV, self._cache = self._model(self._rows if self._cache is None else new, self._cache)
-        return logits_BV[self._kept]
-
-    @torch.inference_mode()
-    def keep(self, sequences: Sequence[int]) -> None:
-        self._kept = [self._kept[number] for number in sequences]
-        if len(self._kept) < len(self._rows) and _holds_every_position(self._cache):
-            self._cache.reorder_cache(torch.tensor(self._kept))
-            self._rows, self._kept = [self._rows[row] for row in self._kept], list(range(len(self._kept)))
-
-
 class Decoder:
-    """Runs a transformers causal language model on only those tokens that its cache does not cover yet."""
+    """Runs a causal language model on only those tokens that its cache does not cover yet."""
 
     def __init__(self, model: Any) -> None:
-        self._model = _CachedModel(model)
+        self.model, self.device = model, next(model.parameters()).device
+        self._forward = partial(_forward, model, inspect.signature(model.forward).parameters)
         # Phi switches to other position embeddings beyond this length, which invalidates the cache.
-        self._short_context = getattr(model.config, "original_max_position_embeddings", None) or 0
+        config = getattr(model, "config", None)
+        self._short_context = getattr(config, "original_max_position_embeddings", None) or 0
+        self._graph: PassGraph | None = None
         self._cache: Any = None
-        self._cached: list[int] = []
+        self._cached_BT: Tokens = np.zeros((0, 0), np.int64)
 
     @torch.inference_mode()
-    def next_logits(self, tokens: Sequence[int]) -> Tensor:
-        """Return the fp32 CPU logits of the token that follows ``tokens``."""
-        cache, start = self._take_cache(tokens)
-        logits_1V, self._cache = self._model([tokens[start:]], cache)
-        self._cached = list(tokens)
-        return logits_1V[0].cpu()
+    def next_logits(self, tokens_BT: Tokens, length_max: int = 0) -> Tensor:
+        """Return the fp32 logits (B, V) that follow ``tokens_BT``, whose values must not change afterwards.
 
-    def _take_cache(self, tokens: Sequence[int]) -> tuple[Any, int]:
+        If later calls may extend the rows to ``length_max``, a GPU prepares a graph. Call ``release`` after them.
+        """
+        (cache, start), length = self._take_cache(tokens_BT), tokens_BT.shape[1]
+        new_BT = on_device(tokens_BT[:, start:].copy(), self.device)
+        if not start:
+            self._graph = None
+            if length_max - length >= GRAPH_PASSES_MIN and suits_graph(self.model, self.device):
+                capacity = min(length_max, length + GRAPH_PASSES_MAX)
+                self._graph = PassGraph.of(self.model, self._forward, new_BT[:, :1], capacity)
+                cache = self._graph.cache if self._graph else None
+        if start and self._graph:
+            logits_BV = self._graph.next_logits(new_BT)
+        else:
+            logits_BV, cache = self._forward(new_BT, cache)
+        self._cache, self._cached_BT = cache, tokens_BT
+        return logits_BV
+
+    @torch.inference_mode()
+    def keep(self, rows: list[int]) -> bool:
+        """Drop all other rows and return True, if the cache can do that."""
+        if can_drop := _holds_every_position(self._cache):
+            self._cache.reorder_cache(on_device(np.array(rows), self.device))
+            self._cached_BT = self._cached_BT[rows]
+        return can_drop
+
+    def release(self) -> None:
+        """Free a graph and its cache. Any other cache stays, for the next turn of a chat."""
+        if self._graph:
+            self._graph = self._cache = None
+
+    @torch.inference_mode()
+    def rows_in_memory(self, length: int) -> int:
+        """Return how many texts of ``length`` to write at once. A graph's pass takes little longer for many."""
+        if not suits_graph(self.model, self.device):
+            return PLAIN_ROWS
+        logits_1V, cache = self._forward(torch.zeros(1, 1, dtype=torch.long, device=self.device), None)
+        token_bytes = sum(
+            each.keys.nbytes + each.values.nbytes for each in cache.layers if each.keys is not None
+        )
+        free = spare_memory(self.device, self.model.graph_memory)
+        rows = MEMORY_SHARE * free / (length * token_bytes + LOGITS_COPIES * logits_1V.nbytes)
+        return max(ROWS_MULTIPLE, min(int(rows) // ROWS_MULTIPLE * ROWS_MULTIPLE, ROWS_MAX))
+
+    def _take_cache(self, tokens_BT: Tokens) -> tuple[Any, int]:
         """Return the reusable cache and its length, and forget it, so an interrupted pass leaves none half written."""
         cache, self._cache = self._cache, None
-        pairs = zip(self._cached, tokens[:-1], strict=False)
-        shared = next(
-            (index for index, (old, new) in enumerate(pairs) if old != new),
-            min(len(self._cached), len(tokens) - 1),
-        )
-        is_short = len(self._cached) <= self._short_context
-        if cache is None or not shared or is_short != (len(tokens) <= self._short_context):
+        (rows, cached), length = self._cached_BT.shape, tokens_BT.shape[1]
+        is_full = self._graph is not None and length > self._graph.capacity
+        has_switched = (cached <= self._short_context) != (length <= self._short_context)
+        if cache is None or rows != len(tokens_BT) or is_full or has_switched:
             return None, 0
-        if shared == len(self._cached) == len(tokens) - 1:
+        common = min(cached, length - 1)
+        differs_T = (self._cached_BT[:, :common] != tokens_BT[:, :common]).any(0)
+        shared = int(np.append(differs_T, True).argmax())
+        if shared == cached == length - 1:
             return cache, shared
-        if not _holds_every_position(cache):
+        if not (shared and _holds_every_position(cache)):
             return None, 0
-        if shared < len(self._cached):
-            cache.crop(shared - len(self._cached))
+        if shared < cached:
+            cache.crop(shared - cached)
         return cache, shared
+
+
+def _forward(model: Any, arguments: Collection[str], tokens_BT: Tensor, cache: Any) -> tuple[Tensor, Any]:
+    if "input_ids" not in arguments:  # The built-in GPT.
+        return model(tokens_BT)[:, -1].float(), None
+    name = next((each for each in _CACHE_ARGUMENTS if each in arguments), "")
+    options = {"logits_to_keep": 1} if "logits_to_keep" in arguments else {}
+    output = model(
+        input_ids=tokens_BT, use_cache=bool(name), **options, **({} if cache is None else {name: cache})
+    )
+    return output.logits[:, -1].float(), output.get(name)
 
 
 def _holds_every_position(cache: Any) -> bool:

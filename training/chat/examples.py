@@ -16,7 +16,6 @@ import numpy as np
 from gossamer.training.chat.answer import Answer
 from gossamer.training.chat.decoding import Decoder
 from gossamer.training.chat.prompts import ChatError, ChatFormat, Prompt
-from gossamer.training.chat.sampling import Sampling
 from gossamer.training.data.batches.windows import IGNORE_INDEX
 from gossamer.training.data.documents import ChatMessage
 from gossamer.training.tokens.dataset import PackedSequences
@@ -69,13 +68,9 @@ def answer_held_out(
     for shown, prompt, expected, is_continuation in examples:
         if clock() >= end_s:
             return
+        sampling = replace(chat_format.sampling, temperature=0, max_new_tokens=ANSWER_TOKENS_MAX)
         answer = Answer(
-            decoder,
-            chat_format.tokenizer,
-            prompt,
-            Sampling() if is_continuation else Sampling(temperature=0),
-            max_tokens=ANSWER_TOKENS_MAX,
-            seed=0,
+            decoder, chat_format.tokenizer, prompt, sampling.varied() if is_continuation else sampling, seed=0
         )
         cut_off_s = clock() + ANSWER_S_MAX
         while answer.finish_reason is None and clock() < cut_off_s:
@@ -95,7 +90,7 @@ def _examples(chat_format: ChatFormat, documents: list[_Pair], asked: Sequence[s
     if chat_format.knows_conversations and not (asked or questions):
         found = (each for tokens, _ in documents for each in _ASKED_SENTENCE.findall(decode(tokens)))
         asked = [each.strip() for each in itertools.islice(found, QUESTIONS)]
-    think = False if chat_format.can_switch_thinking else None
+    think = chat_format.least_thinking
     for text in asked:
         with suppress(ChatError):  # It is too long for the model.
             message = ChatMessage("user", text)

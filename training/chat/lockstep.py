@@ -1,88 +1,124 @@
-"""Generates many texts at once, each by a script of its own.
+"""The one loop that generates text. It writes many texts at once, each by a script of its own.
 
 Every pass feeds one token of each text, which the model has either chosen or been given. The texts thus always have
 equal lengths, and need neither padding nor a mask, which some architectures would ignore.
-
-Shape suffixes: B texts, V vocabulary, K draws, T tokens.
 """
 
-from collections.abc import Collection, Generator, Iterator, Sequence
+from collections.abc import Callable, Generator, Sequence
 from dataclasses import dataclass, field
-from typing import Any
+from typing import Any, Literal, NamedTuple
 
-import torch
-from torch import Tensor
+import numpy as np
 
-from gossamer.training.chat.decoding import BatchDecoder
+from gossamer.common.errors import GossamerError
+from gossamer.training.chat.decoding import Decoder
+from gossamer.training.chat.sampler import Sampler
 from gossamer.training.chat.sampling import Sampling
 
-type Script = Generator[list[int], int, Any]
+
+class End(NamedTuple):
+    reason: Literal["stop", "length"]
+    rest: list[int]
+    """The last token of the text, which the model has not read, unless it is an end token."""
+
+
+type Script = Generator[list[int], int, End]
 """Yields tokens to append, and is sent the token that the model would write after them."""
 
-DRAWING_TEMPERATURE_MIN = 0.6
-"""Draws have the sampling's temperature, but are not truncated. Greedy ones would not vary."""
 
-
-def until(given: list[int], ends: Collection[int], tokens_max: int) -> Generator[list[int], int, int | None]:
-    """Let the model continue ``given``. Return the token with which it ends, or None if it has not ended."""
-    token = yield given
-    for _ in range(tokens_max):
-        if token in ends:
-            return token
+def until(
+    given: list[int],
+    sampling: Sampling,
+    tokenizer: Any,
+    tokens_max: int | None = None,
+    is_complete: Callable[[list[int]], bool] = lambda _: False,
+) -> Script:
+    """Let the model continue ``given``, until ``sampling`` ends the text or it ``is_complete``."""
+    limits = {len(given) + each for each in (tokens_max, sampling.tokens_max(len(given))) if each}
+    tokens, token = [*given], (yield given)
+    while token not in sampling.ends:
+        tokens.append(token)
+        if is_complete(tokens) or any(_completes(each, tokens, tokenizer) for each in sampling.stop_strings):
+            return End("stop", [token])
+        if len(tokens) in limits:
+            return End("length", [token])
         token = yield [token]
-    return None
+    return End("stop", [])
+
+
+def _completes(text: str, tokens: list[int], tokenizer: Any) -> bool:
+    tail = tokens[-1 - len(text.encode()) :]
+    before, after = (tokenizer.decode(each, skip_special_tokens=False) for each in (tail[:-1], tail))
+    return bool(after.count(text) > before.count(text))
 
 
 @dataclass(slots=True, eq=False)
 class Writing:
     script: Script
-    tokens: list[int]
-    draws: list[Tensor] = field(default_factory=list)
-    """For each token after the shared beginning, independent samples (K,) of the token that follows it."""
-    is_complete: bool = False
-    result: Any = None
-    """What the script returned."""
+    tokens: list[int] = field(default_factory=list)
+    start: int = 0
+    """Where the tokens that were last given end."""
+    read: int = 0
+    """The number of tokens that the model has read."""
+    draws: list[list[int]] = field(default_factory=list)
+    """For each of those after the shared beginning, samples of the next one from the model's plain distribution."""
+    end: End | None = None
+
+    def __post_init__(self) -> None:
+        self.tokens += next(self.script)
+        self.start = len(self.tokens)
 
     def offer(self, token: int) -> None:
         try:
-            self.tokens += self.script.send(token)
+            self.tokens += (added := self.script.send(token))
+            self.start = self.start if added == [token] else len(self.tokens)
         except StopIteration as stop:
-            self.is_complete, self.result = True, stop.value
+            self.end = stop.value
 
 
 class Lockstep:
     def __init__(
-        self, model: Any, scripts: Sequence[Script], sampling: Sampling, *, seed: int, draws: int = 0
+        self, decoder: Decoder, scripts: Sequence[Script], sampling: Sampling, *, seed: int, draws: int = 0
     ) -> None:
-        self.writings = [Writing(script, next(script)) for script in scripts]
+        self.writings = [Writing(script) for script in scripts]
         self.shared = min(len(each.tokens) for each in self.writings) - 1
         """This many tokens of each text are given, and are read in one pass without any draws."""
-        self._decoder = BatchDecoder(model)
-        self._sampling = sampling
-        self._generator = torch.Generator().manual_seed(seed)
-        self._draws = draws
+        self._decoder = decoder
+        self._sampler = Sampler(decoder, sampling, seed=seed, draws=draws)
 
-    def passes(self, length_max: int) -> Iterator[None]:
-        """Take one pass per item, until all texts are complete or that long. Raises GossamerError."""
-        active, start = self.writings, 0
-        for end in range(self.shared + 1, length_max + 1):
-            logits_BV = self._decoder.advance([each.tokens[start:end] for each in active])
-            chosen = self._sampling.choose_each(logits_BV, self._generator)
-            for each, token, draws_K in zip(active, chosen, self._drawn(logits_BV), strict=True):
-                each.draws.append(draws_K)
-                if len(each.tokens) == end:
-                    each.offer(token)
-            kept = [row for row, each in enumerate(active) if not each.is_complete]
-            if not kept:
-                return
-            self._decoder.keep(kept)
-            active, start = [active[row] for row in kept], end
-            yield
+    def passes(self, length_max: int, window: int | None = None) -> Generator[None]:
+        """Take one pass per item, until all texts have ended or the model has read that much of them.
 
-    def _drawn(self, logits_BV: Tensor) -> Tensor:
-        points_BK = torch.rand(len(logits_BV), self._draws, generator=self._generator)
-        if not self._draws:
-            return points_BK
-        sums_BV = (logits_BV / max(self._sampling.temperature, DRAWING_TEMPERATURE_MIN)).softmax(1).cumsum(1)
-        drawn_BK = torch.searchsorted(sums_BV, points_BK.to(sums_BV.device) * sums_BV[:, -1:])
-        return drawn_BK.clamp(max=sums_BV.shape[1] - 1).cpu()
+        It sees only the last ``window`` tokens. Raises GossamerError.
+        """
+        rows, decoder, window = self.writings, self._decoder, min(window or length_max, length_max)
+        tokens_BT = np.zeros((len(rows), length_max), np.int64)
+        tokens_BT[:, : self.shared] = [each.tokens[: self.shared] for each in rows]
+        try:
+            for length in range(self.shared + 1, length_max + 1):
+                tokens_BT[:, length - 1] = [0 if each.end else each.tokens[length - 1] for each in rows]
+                logits_BV = decoder.next_logits(tokens_BT[:, max(0, length - window) : length], window)
+                chosen = self._sampler.choose(logits_BV, tokens_BT[:, :length], [each.start for each in rows])
+                for each, (token, *draws) in zip(rows, chosen, strict=True):
+                    if not each.end:
+                        _advance(each, length, token, draws)
+                if not (kept := [row for row, each in enumerate(rows) if not each.end]):
+                    return
+                if len(kept) < len(rows) and decoder.keep(kept):
+                    rows, tokens_BT = [rows[row] for row in kept], tokens_BT[kept]
+                yield
+        finally:
+            decoder.release()
+
+
+def _advance(writing: Writing, length: int, token: int, draws: list[int]) -> None:
+    if token < 0:
+        raise GossamerError(
+            "the model's output is not a number",
+            why="its training has diverged, or its weights overflow on this device",
+            fix=["try an earlier merge: gossamer chat --which best", "or train with a lower learning rate"],
+        )
+    writing.read = length
+    writing.draws.append(draws)
+    if len(writing.tokens) == length:
+        writing.offer(token)

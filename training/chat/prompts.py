@@ -1,7 +1,6 @@
 """Turns a conversation into a prompt that fits the model's context."""
 
 import bisect
-import json
 import re
 import threading
 from collections.abc import Sequence
@@ -10,11 +9,13 @@ from functools import partial
 from typing import NamedTuple
 
 from gossamer.common.errors import GossamerError
-from gossamer.training.chat.sampling import Sampling
+from gossamer.training.chat.sampling import Sampling, base_settings
 from gossamer.training.data.documents import ChatMessage, RefusedDocument
 from gossamer.training.models.description import positions_of, trained_context
 from gossamer.training.models.pretrained import Pretrained
-from gossamer.training.models.templates.prompt_style import PLAIN, PromptStyle
+from gossamer.training.models.templates.conversation_text import QUESTION
+from gossamer.training.models.templates.prompt_style import PromptStyle
+from gossamer.training.models.templates.traced_text import THINK_START
 from gossamer.training.tokens.tokenization import ModelEncoder
 
 CONTEXT_DEFAULT = 4096
@@ -56,7 +57,7 @@ class ChatFormat:
         *,
         is_chat_run: bool = False,
         may_continue: bool = False,
-        style: PromptStyle | None = PLAIN,
+        style: PromptStyle | None = None,
     ) -> None:
         """Without a ``style``, prompts are the template's own. Raises GossamerError.
 
@@ -72,13 +73,9 @@ class ChatFormat:
         may_continue = may_continue or bool(self._trained_context) or self.template.is_unlearned
         self.continues_text = may_continue and not self.knows_conversations
         """True for a model that has seen only text. Its prompt is the last message, as plain text."""
-        generation_config = json.loads(pretrained.extra_files.get("generation_config.json", "{}"))
-        self.sampling = Sampling.recommended(generation_config)
-        ends = generation_config.get("eos_token_id")
-        self._ends = {end for end in (ends if isinstance(ends, list) else [ends]) if isinstance(end, int)}
-        self.text_ends = frozenset({*self._ends, *self._encoder.end_of_text()})
+        self.sampling = Sampling.of(base_settings(pretrained), self.tokenizer.get_vocab_size())
+        self.text_ends = self.sampling.ends.union(self._encoder.end_of_text())
         """The tokens that end a plain text."""
-        self.start_tokens = self._encoder.beginning("")
         self._positions = positions_of(pretrained)
         added = self.tokenizer.get_added_tokens_decoder().values()
         self._special = [token.content for token in added if token.special]
@@ -89,6 +86,16 @@ class ChatFormat:
     @property
     def can_switch_thinking(self) -> bool:
         return "enable_thinking" in self.template.text
+
+    @property
+    def least_thinking(self) -> bool | None:
+        return False if self.can_switch_thinking else None
+
+    @property
+    def always_thinks(self) -> bool:
+        """True if every prompt ends within a thinking block. Raises ChatError."""
+        tokens = self.prompt([QUESTION], context=1 << 20, max_tokens=1, think=self.least_thinking).tokens
+        return bool(self.tokenizer.decode(tokens, skip_special_tokens=False).rstrip().endswith(THINK_START))
 
     def markup(self, think: bool | None) -> Markup:
         """Raises ChatError if the template refuses a conversation, or changes its messages."""
@@ -155,8 +162,10 @@ class ChatFormat:
                 )
                 dropped = starts[fitting]
                 tokens = tokens_of([*system, *turns[dropped:]])
+            if not continues:
+                self._check_question([*system, *turns[dropped:]], tokens, think)
             stop_tokens = (
-                self.text_ends if continues else frozenset({*self._encoder.end_of_turn(), *self._ends})
+                self.text_ends if continues else self.sampling.ends.union(self._encoder.end_of_turn())
             )
         if len(tokens) >= context:
             can_grow = self._positions is None or len(tokens) < self._positions
@@ -177,6 +186,20 @@ class ChatFormat:
             has_system = messages[0].role == "system"
             fix = "try without a system prompt" if has_system else "start a new conversation"
             raise ChatError(error.what, why=error.why, fix=fix) from error
+
+    def _check_question(self, messages: list[ChatMessage], tokens: list[int], think: bool | None) -> None:
+        """A template may rewrite the last question, but a longer one must give another prompt."""
+        for at in [at for at, each in enumerate(messages) if each.role == "user"][-1:]:
+            messages[at] = ChatMessage("user", f"{messages[at].content} a b")
+            if self._tokens(messages, think) == tokens:
+                raise ChatError(
+                    "the model's chat template leaves out the question",
+                    why="it may expect a list of parts, as the templates of vision models do, instead of text",
+                    fix=[
+                        "correct the model's chat_template.jinja",
+                        "or do without it: gossamer sample --raw TEXT",
+                    ],
+                )
 
     def _without_reasoning(self, message: ChatMessage) -> ChatMessage:
         """Keep only the text after an answer's last special token, which is where a model's reasoning ends."""

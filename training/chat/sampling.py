@@ -1,77 +1,100 @@
-"""Chooses the next token from a model's logits."""
+"""A model's generation config, with the meaning that it has in transformers.
 
-from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, replace
-from typing import Any
+It may come from another member, so only the settings below are followed, and only if their values are valid.
+"""
 
-import torch
-from torch import Tensor
+import json
+from collections.abc import Collection, Mapping
+from contextlib import suppress
+from dataclasses import dataclass, field, replace
+from typing import Annotated, Any, Self
 
-from gossamer.common.errors import GossamerError
-from gossamer.training.data.batches.windows import sample_symbol
+import msgspec
+from msgspec import Meta
 
-CANDIDATES_MAX = 256
-"""In a batch, only this many logits of each sequence leave the device."""
+from gossamer.training.models.pretrained import GENERATION_CONFIG, Pretrained
+
+_Share = Annotated[float, Meta(gt=0, le=1)]
+_Factor = Annotated[float, Meta(ge=0.1, le=10)]
+_Count = Annotated[int, Meta(ge=0, le=1 << 30)]
+_Few = Meta(min_length=1, max_length=1 << 12)
+
+FILTERS = dict.fromkeys(("top_p", "min_p", "top_h", "typical_p", "epsilon_cutoff", "eta_cutoff"), _Share)
+"""With ``top_k``, these leave out unlikely tokens when sampling."""
+_INHERITED_KEYS = ("bos_token_id", "eos_token_id", "pad_token_id")
 
 
-@dataclass(frozen=True, slots=True)
+def _rules(vocabulary: int) -> dict[str, Any]:
+    token: Any = Annotated[int, Meta(ge=0, lt=vocabulary)]
+    phrase: Any = Annotated[list[token], Meta(min_length=1, max_length=64)]
+    return {
+        "sequence_bias": Annotated[list[tuple[phrase, Annotated[float, Meta(le=1e9)]]], _Few],
+        "bad_words_ids": Annotated[list[phrase], _Few],
+        "forced_eos_token_id": token | phrase,
+        "exponential_decay_length_penalty": tuple[_Count, Annotated[float, Meta(gt=0, le=10)]],
+        **dict.fromkeys(("suppress_tokens", "begin_suppress_tokens"), Annotated[list[_Count], _Few]),
+        **dict.fromkeys(("repetition_penalty", "encoder_repetition_penalty"), _Factor),
+        **dict.fromkeys(("no_repeat_ngram_size", "encoder_no_repeat_ngram_size"), _Count),
+        **dict.fromkeys(("min_length", "min_new_tokens"), _Count),
+    }
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
 class Sampling:
-    """Sampling parameters, which mean the same as in transformers."""
+    """The names are those of transformers. The defaults choose the likeliest token, and never end."""
 
-    temperature: float = 0.7
-    top_k: int = 40
-    """Zero keeps all tokens."""
-    top_p: float = 0.9
-    repetition_penalty: float = 1.0
+    temperature: float = 0.0
+    top_k: int = 0
+    filters: Mapping[str, float] = field(default_factory=dict)
+    rules: Mapping[str, Any] = field(default_factory=dict)
+    """The settings that change the logits even without sampling."""
+    ends: frozenset[int] = frozenset()
+    stop_strings: tuple[str, ...] = ()
+    max_new_tokens: int = 0
+    max_length: int = 0
 
     @classmethod
-    def recommended(cls, generation_config: Mapping[str, Any]) -> Sampling:
-        """Return the parameters of a model's generation config, with defaults for missing or invalid ones."""
-        default = cls()
+    def of(cls, settings: Mapping[str, Any], vocabulary: int) -> Self:
+        def valid(kinds: Mapping[str, Any]) -> dict[str, Any]:
+            values = {}
+            for key, kind in kinds.items():
+                with suppress(msgspec.ValidationError):
+                    values[key] = msgspec.convert(settings.get(key), kind)
+            return values
 
-        def read(key: str, low: float, high: float) -> float:
-            value = generation_config.get(key)
-            is_valid = isinstance(value, int | float) and low <= value <= high
-            return float(value if is_valid else getattr(default, key))  # type: ignore[arg-type]
-
-        return cls(
-            temperature=read("temperature", 0, 10),
-            top_k=int(read("top_k", 0, 1 << 30)),
-            top_p=read("top_p", 1e-6, 1),
-            repetition_penalty=read("repetition_penalty", 0.1, 10),
+        text: Any = Annotated[str, Meta(min_length=1, max_length=256)]
+        others: dict[str, Any] = {"temperature": 1.0, "top_k": 50} | valid(
+            dict.fromkeys(("top_k", "max_new_tokens", "max_length"), _Count)
+            | {"temperature": Annotated[float, Meta(ge=0, le=10)]}
+            | {"stop_strings": text | Annotated[tuple[text, ...], Meta(max_length=64)]}
         )
+        if isinstance(stop := others.get("stop_strings"), str):
+            others["stop_strings"] = (stop,)
+        others["temperature"] *= settings.get("do_sample") is True
+        ends = frozenset(as_ids(settings.get("eos_token_id")))
+        return cls(filters=valid(FILTERS), rules=valid(_rules(vocabulary)), ends=ends, **others)
 
-    def choose_each(self, logits_BV: Tensor, generator: torch.Generator) -> list[int]:
-        """Return the next token of each sequence, without a repetition penalty. Raises as ``choose`` does."""
-        logits_BK, tokens_BK = (
-            each.cpu() for each in logits_BV.topk(min(CANDIDATES_MAX, logits_BV.shape[1]))
-        )
-        plain = replace(self, repetition_penalty=1.0)
-        return [
-            int(tokens_K[plain.choose(logits_K, (), generator)])
-            for logits_K, tokens_K in zip(logits_BK, tokens_BK, strict=True)
-        ]
+    def ending_at(self, tokens: Collection[int]) -> Self:
+        return replace(self, ends=frozenset(tokens))
 
-    def choose(self, logits_V: Tensor, previous: Sequence[int], generator: torch.Generator) -> int:
-        """Return the token to follow ``previous``. Raises GossamerError if the logits are not finite."""
-        logits_V = logits_V.to(torch.float64, copy=True)
-        if not logits_V.max().isfinite():
-            raise GossamerError(
-                "the model's output is not a number",
-                why="its training has diverged, or its weights overflow on this device",
-                fix=[
-                    "try an earlier merge: gossamer chat --which best",
-                    "or train with a lower learning rate",
-                ],
-            )
-        if self.repetition_penalty != 1:
-            seen = torch.tensor(previous)
-            scores, penalty = logits_V[seen], self.repetition_penalty
-            logits_V[seen] = torch.where(scores < 0, scores * penalty, scores / penalty)
-        if self.temperature == 0:
-            return int(logits_V.argmax())
-        logits_K, tokens_K = logits_V.topk(min(self.top_k or len(logits_V), len(logits_V)))
-        logits_K = (logits_K - logits_K[0]) / self.temperature
-        probabilities_K = logits_K.softmax(0)
-        kept = int((probabilities_K.cumsum(0) - probabilities_K < self.top_p).sum())
-        return int(tokens_K[sample_symbol(logits_K[:kept], 1.0, generator)])
+    def varied(self) -> Self:
+        """Return usual settings in place of greedy ones, whose texts would all be alike."""
+        return self if self.temperature else replace(self, temperature=0.7, top_k=40, filters={"top_p": 0.9})
+
+    def tokens_max(self, prompt_length: int) -> int | None:
+        return self.max_new_tokens or max(0, self.max_length - prompt_length) or None
+
+
+def base_settings(pretrained: Pretrained) -> dict[str, Any]:
+    """Return the base model's generation config. Without one, transformers takes the token ids from config.json."""
+    if GENERATION_CONFIG in pretrained.extra_files:
+        return dict(json.loads(pretrained.extra_files[GENERATION_CONFIG]))
+    config = json.loads(pretrained.config)
+    sections = (config.get("text_config") or {}, config)
+    return {key: part[key] for part in sections for key in _INHERITED_KEYS if part.get(key) is not None}
+
+
+def as_ids(value: object) -> list[int]:
+    return [
+        item for item in (value if isinstance(value, list) else [value]) if type(item) is int and item >= 0
+    ]

@@ -51,6 +51,12 @@ def gpu_memory(device: torch.device) -> tuple[int, int]:
     return free, total
 
 
+def spare_memory(device: torch.device, bytes_max: int) -> int:
+    """Return the bytes that this process can still allocate on a CUDA device, if it may use ``bytes_max`` in all."""
+    available = gpu_memory(device)[0] + torch.cuda.memory_reserved(device)
+    return min(available, bytes_max) - torch.cuda.memory_allocated(device)
+
+
 def configure_mps() -> None:
     """Call this before the first use of an Apple GPU, when its allocator reads the environment."""
     if MPS_LIMIT_VARIABLE not in os.environ:

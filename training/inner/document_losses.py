@@ -13,6 +13,7 @@ from msgspec.structs import replace
 from torch import Tensor
 
 from gossamer.common.errors import GossamerError
+from gossamer.common.formatting import pluralize
 from gossamer.common.out_of_memory import explain_out_of_memory
 from gossamer.training.chat.chat_check import ChatCheck
 from gossamer.training.chat.prompts import ChatFormat
@@ -84,6 +85,8 @@ class HeldOutScorer:
     def __init__(self, task: Task, runner: BatchRunner | None = None) -> None:
         self.task = task
         self._runner = runner
+        self.progress: Callable[[str], None] = lambda _: None
+        """Is told how far a measurement has come."""
         self._known: dict[tuple[bytes, object], DocumentLosses] = {}
 
     def losses(self, weights: Mapping[str, Tensor], bytes_max: int | None = None) -> DocumentLosses:
@@ -125,6 +128,7 @@ class HeldOutScorer:
     @torch.inference_mode()
     def chat_scores(self, check: ChatCheck, weights: Mapping[str, Tensor]) -> ChatScores:
         assert isinstance(self.task, LanguageTask)
+        check.progress = self.progress
         on_device, former = self._on_device(weights), map(self.task.as_batch, check.former_answers())
         return ChatScores(self._score(on_device, HeldOutSource(former)), check.endings(on_device))
 
@@ -133,7 +137,7 @@ class HeldOutScorer:
         task = self.task
         if not (isinstance(task, LanguageTask) and task.checks_chat):
             return None
-        with closing(ChatFormat(task.described)) as chat_format:
+        with closing(ChatFormat(task.described, style=task.prompt_style)) as chat_format:
             return ChatCheck(chat_format, task.model)
 
     def _on_device(self, weights: Mapping[str, Tensor]) -> dict[str, Tensor]:
@@ -142,7 +146,10 @@ class HeldOutScorer:
     def _text_scorer(self, context: int) -> TextScorer:
         task = self.task
         encoder = task.passage_encoder if isinstance(task, LanguageTask) else BytePassages()
-        return TextScorer(task.model, encoder, task.device, context, self._runner)
+        return TextScorer(task.model, encoder, task.device, context, self._runner, self._show_scored)
+
+    def _show_scored(self, done: int, total: int) -> None:
+        self.progress(f"scored {done:,} of {total:,} tokens")
 
     def _remembered(
         self, weights: Mapping[str, Tensor], kind: object, measure: Callable[[], DocumentLosses]
@@ -189,7 +196,15 @@ class HeldOutScorer:
 
     def _score(self, on_device: dict[str, Tensor], source: HeldOutSource) -> DocumentLosses:
         batches, overlap, sequence_counts = source
-        work = partial(_by_document, self.task, on_device)
+        done = 0
+
+        def work(batch: Batch) -> Tensor:
+            nonlocal done
+            documents = _by_document(self.task, on_device, batch)
+            done += round(float(documents[:, 1].sum()))
+            self.progress(f"read {pluralize(done, self.task.unit)}")
+            return documents
+
         parts = self._runner.evaluate(on_device, batches, work) if self._runner else [*map(work, batches)]
         if not parts:
             return DocumentLosses([], [])

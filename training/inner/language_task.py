@@ -8,8 +8,6 @@ from typing import Any, Literal, NamedTuple
 import numpy as np
 import torch
 from numpy.typing import NDArray
-from torch import Tensor
-from torch.func import functional_call
 
 from gossamer.training.data.batches.windows import IGNORE_INDEX, Batch, on_device
 from gossamer.training.data.evaluation.pairs import stored_pairs
@@ -24,7 +22,6 @@ from gossamer.training.models.streaming.loading import RESIDENT_FP32, FrozenBase
 from gossamer.training.models.tuning.tuned_model import TunedModel
 from gossamer.training.spec.models import HuggingFaceSpec
 from gossamer.training.spec.run_spec import RunSpec
-from gossamer.training.tokens.continuation import Continuer
 from gossamer.training.tokens.dataset import PackedSequences
 from gossamer.training.tokens.general_tokens import GeneralTokens
 from gossamer.training.tokens.member_tokens import open_tokens
@@ -111,8 +108,6 @@ class LanguageTask(TunedModel):
         self.pairs = stored_pairs(location.pairs)
         """The run's sentence pairs. Empty if it has none, or if this member could not obtain them."""
         self._tokenizer = encoder.tokenizer
-        self._start_tokens = encoder.beginning("")
-        self._seed = spec.seed
         self.device = device
 
     @property
@@ -167,18 +162,6 @@ class LanguageTask(TunedModel):
 
     def held_out_sequences(self) -> Iterator[PackedSequences]:
         return self._held_out(context=self.spec.context, rows=1)
-
-    def sample(self, weights: dict[str, Tensor], prompt: bytes, count: int, temperature: float) -> bytes:
-        def next_logits(window: list[int]) -> Tensor:
-            window_BT, last = (torch.tensor([each], device=self.device) for each in (window, len(window) - 1))
-            logits_1V: Tensor = functional_call(
-                self.model, weights, (PackedInputs(window_BT, logit_indices=last),)
-            )
-            return logits_1V[0]
-
-        return Continuer(next_logits, self.spec.context, self._seed).text_after(
-            prompt.decode(errors="replace"), count, temperature, self._tokenizer, self._start_tokens
-        )
 
     def unlearnable_tokens(self) -> list[str]:
         """Return the added tokens in a sample of the data that are both untrained and frozen."""

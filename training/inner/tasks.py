@@ -11,8 +11,7 @@ from typing import Protocol
 
 import torch
 from blake3 import blake3
-from torch import Tensor, nn
-from torch.func import functional_call
+from torch import nn
 
 from gossamer.common.errors import GossamerError
 from gossamer.training.data.batches.corpus import Corpus, Symbols, TextBatches, held_out_windows
@@ -35,7 +34,6 @@ from gossamer.training.models.streaming.loading import FrozenBase
 from gossamer.training.spec.models import GptSpec, HuggingFaceSpec, MlpSpec
 from gossamer.training.spec.run_spec import RunSpec
 from gossamer.training.spec.sections import NpzDataSpec
-from gossamer.training.tokens.continuation import Continuer
 from gossamer.training.tokens.dataset import PackedSequences
 from gossamer.training.tokens.member_tokens import TokenRequest
 from gossamer.training.tokens.run_rules import with_run_rules
@@ -82,11 +80,6 @@ class Task(Protocol):
 
     def held_out(self, bytes_max: int | None) -> Iterator[Batch]:
         """Yield the held-out data in batches: all of it, or about ``bytes_max``."""
-
-    def sample(self, weights: dict[str, Tensor], prompt: bytes, count: int, temperature: float) -> bytes:
-        """Generate ``count`` bytes deterministically (greedily at ``temperature`` 0). Raises TaskError if
-        unsupported.
-        """
 
 
 def data_digest(task: Task) -> bytes:
@@ -203,28 +196,6 @@ class _ByteTask:
         self.batch_tokens = spec.train.batch * model.context
         self.device = device
         self._context = model.context
-        self._seed = spec.seed
-
-    def sample(self, weights: dict[str, Tensor], prompt: bytes, count: int, temperature: float) -> bytes:
-        continuer = byte_continuer(self.model, weights, self._context, self._seed)
-        return continuer.bytes_after(prompt, count, temperature)
-
-
-def byte_continuer(model: nn.Module, weights: dict[str, Tensor], context: int, seed: int) -> Continuer:
-    def next_logits(window: list[int]) -> Tensor:
-        window_BT = torch.tensor([window], device=next(model.parameters()).device)
-        logits_V: Tensor = functional_call(model, weights, (window_BT,))[0, -1]
-        return logits_V
-
-    return Continuer(next_logits, context, seed)
-
-
-def cannot_generate() -> TaskError:
-    return TaskError(
-        "this run's model cannot generate text",
-        why="it is a classifier",
-        fix="evaluate it instead: gossamer eval",
-    )
 
 
 class TextTask(_ByteTask):
@@ -350,9 +321,6 @@ class LabelledTask:
             count = min(count, max(1, bytes_max // self._held_out.example_bytes))
         for start in range(0, count, self._rows):
             yield self._tensors(self._held_out.take(slice(start, min(count, start + self._rows))))
-
-    def sample(self, weights: dict[str, Tensor], prompt: bytes, count: int, temperature: float) -> bytes:
-        raise cannot_generate()
 
     def _tensors(self, examples: Examples) -> Batch:
         return on_device(examples.x, self.device), on_device(examples.y, self.device)

@@ -10,6 +10,8 @@ WEIGHT = 3.0
 """A replayed token counts this many times in the loss, which costs less time than replaying more."""
 TIME_SHARE = 0.1
 """Writing takes at most this much of the time of a member's steps."""
+AMPLE_TOKENS, AMPLE_TIME_SHARE = 1 << 19, 0.02
+"""Once the pool has this many tokens, it is only this much."""
 USES = 4
 """Writing goes on only until an average token is replayed this many times."""
 TEXT_TOKENS_MIN = 56
@@ -24,9 +26,9 @@ def sequence_length(spec: RunSpec, *, chats: bool) -> int:
     return context if chats else min(context, max(TEXT_TOKENS_MIN, math.ceil(tokens_per_step(spec))))
 
 
-def time_factor(share: float) -> float:
+def time_factor(share: float, writing_share: float = TIME_SHARE) -> float:
     """Return how many times as long a run takes at most, if it replays this ``share`` of its tokens."""
-    return (1 + TIME_SHARE) / (1 - share) if share else 1.0
+    return (1 + writing_share) / (1 - share) if share else 1.0
 
 
 def tokens_per_step(spec: RunSpec) -> float:
@@ -60,6 +62,5 @@ def writing_time(spent: Spent) -> float:
     """
     if not spent.progress or spent.written_tokens >= _needed(spent.replayed_tokens):
         return 0.0
-    if spent.writing_s > TIME_SHARE * spent.training_s:
-        return 0.0
-    return max(0.0, TIME_SHARE * spent.training_s / spent.progress - spent.writing_s)
+    allowed_s = spent.training_s * (TIME_SHARE if spent.written_tokens < AMPLE_TOKENS else AMPLE_TIME_SHARE)
+    return 0.0 if spent.writing_s > allowed_s else max(0.0, allowed_s / spent.progress - spent.writing_s)

@@ -1,7 +1,7 @@
 """Stores what the untrained model has written, as packed sequences in one file for each batch of texts.
 
-Beside each token are several samples of the token that the model would write next. Each use of a sequence picks its
-targets from them anew, so repetition teaches the model's probabilities instead of the one text.
+Beside each token are several draws from the model's plain distribution of the next one. Each use of a sequence picks
+its targets from them anew, so repetition teaches the model's probabilities instead of the one text.
 
 Shape suffixes: R sequences, T tokens, K draws.
 """
@@ -13,7 +13,6 @@ from typing import NamedTuple
 
 import numpy as np
 import structlog
-import torch
 from safetensors import SafetensorError, safe_open
 from safetensors.numpy import save
 
@@ -65,10 +64,12 @@ class Pool:
                 log.warning("a damaged file of replayed texts is skipped", file=str(path), reason=str(error))
                 self._files[path] = _File(0, 0.0)
 
-    def add(self, writings: Sequence[Writing], shared: int, seconds: float) -> None:
-        """The first ``shared`` tokens of each text have no draws. Raises OSError."""
+    def add(self, writings: Sequence[Writing], seconds: float) -> None:
+        """Raises OSError."""
         self._folder.mkdir(parents=True, exist_ok=True)
-        arrays = _packed(writings, shared, self.context)
+        for path in self._folder.glob("[0-9]*.safetensors"):  # Release 0.7.0 drew sharpened targets.
+            path.unlink()
+        arrays = _packed(writings, self.context)
         write_atomically(self._path(self.batches), save(arrays, {"seconds": repr(seconds)}))
         self.refresh()
 
@@ -85,11 +86,11 @@ class Pool:
         return PackedSequences(tokens_1T, positions_1T, targets_1T)
 
     def _path(self, number: int) -> Path:
-        return self._folder / f"{number}.safetensors"
+        return self._folder / f"texts-{number}.safetensors"
 
 
-def _packed(writings: Sequence[Writing], shared: int, context: int) -> dict[str, np.ndarray]:
-    lengths = np.array([shared + len(each.draws) for each in writings])
+def _packed(writings: Sequence[Writing], context: int) -> dict[str, np.ndarray]:
+    lengths = np.array([each.read for each in writings])
     row_of = rows_of(lengths, context)
     used_R = np.zeros(row_of.max() + 1, np.int64)
     tokens_RT = np.zeros((len(used_R), context), np.int32)
@@ -99,6 +100,6 @@ def _packed(writings: Sequence[Writing], shared: int, context: int) -> dict[str,
         start, end = used_R[row], used_R[row] + length
         tokens_RT[row, start:end] = writing.tokens[:length]
         positions_RT[row, start:] = np.r_[:length, : context - end]  # The padding is a document too.
-        draws_RTK[row, start + shared : end] = torch.stack(writing.draws).numpy()
+        draws_RTK[row, end - len(writing.draws) : end] = writing.draws
         used_R[row] = end
     return {"tokens": tokens_RT, "positions": positions_RT, "draws": draws_RTK}

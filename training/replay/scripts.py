@@ -1,7 +1,8 @@
 """What the untrained model is made to write: whole chats if it can chat, and otherwise plain texts."""
 
 import random
-from functools import cached_property
+from dataclasses import replace
+from functools import cached_property, partial
 from typing import Protocol
 
 from gossamer.training.chat.lockstep import Script, until
@@ -10,7 +11,6 @@ from gossamer.training.chat.sampling import Sampling
 from gossamer.training.replay.topics import QUESTION_OPENINGS, TEXT_OPENINGS
 
 QUESTION_TOKENS_MAX = 40
-ANSWER_TOKENS_MAX = 1024
 TEXT_TOKENS_MAX = 256
 TURNS_MAX = 3
 THINKING_SHARE = 1 / 3
@@ -23,22 +23,24 @@ class Scripts(Protocol):
 
 
 class Texts:
-    sampling = Sampling(temperature=1.0, top_k=0, top_p=0.95)
-
     def __init__(self, chat_format: ChatFormat) -> None:
+        own = chat_format.sampling.ending_at(chat_format.text_ends)
+        self.sampling = replace(own, temperature=1.0, top_k=256, filters={"top_p": 0.95})
         self._beginnings = [chat_format.beginning(opening) for opening in TEXT_OPENINGS]
-        self._ends = chat_format.text_ends
+        self._tokenizer = chat_format.tokenizer
 
     def sample(self, count: int, rng: random.Random) -> list[Script]:
-        return [until([*each], self._ends, TEXT_TOKENS_MAX) for each in _varied(self._beginnings, count, rng)]
+        beginnings = _varied(self._beginnings, count, rng)
+        return [until(each, self.sampling, self._tokenizer, TEXT_TOKENS_MAX) for each in beginnings]
 
 
 class Chats:
     def __init__(self, chat_format: ChatFormat) -> None:
-        self.sampling = chat_format.sampling
         self._tokenizer = chat_format.tokenizer
-        self._plain = chat_format.markup(think=False if chat_format.can_switch_thinking else None)
+        self._plain = chat_format.markup(chat_format.least_thinking)
         self._thinking = chat_format.markup(think=True) if chat_format.can_switch_thinking else None
+        self._turns_max = 1 if chat_format.always_thinks else TURNS_MAX
+        self.sampling = chat_format.sampling.varied().ending_at(self._plain.ends)
 
     def sample(self, count: int, rng: random.Random) -> list[Script]:
         """A chat with thinking has one turn, because templates remove the reasoning of earlier ones."""
@@ -46,20 +48,23 @@ class Chats:
         return [
             self._chat(self._thinking, opening, 1)
             if self._thinking and number < thinking
-            else self._chat(self._plain, opening, rng.randint(1, TURNS_MAX))
+            else self._chat(self._plain, opening, rng.randint(1, self._turns_max))
             for number, opening in enumerate(_varied(list(QUESTION_OPENINGS), count, rng))
         ]
 
     def _chat(self, markup: Markup, opening: str, turns: int) -> Script:
         """A model that has learned only answers may never end a question, so a question mark ends it too."""
-        given = self._tokens(markup.before_question + opening)
+        given, marks = self._tokens(markup.before_question + opening), self._question_marks
+        write = partial(until, sampling=self.sampling, tokenizer=self._tokenizer)
         for _ in range(turns):
-            end = yield from until(given, markup.ends | self._question_marks, QUESTION_TOKENS_MAX)
-            closing = [] if end is None or end in markup.ends else [end]
-            given = closing + self._tokens(markup.before_answer)
-            if (yield from until(given, markup.ends, ANSWER_TOKENS_MAX)) is None:
-                return
-            given = self._tokens(markup.after_answer)
+            end = yield from write(
+                given, tokens_max=QUESTION_TOKENS_MAX, is_complete=lambda each: each[-1] in marks
+            )
+            end = yield from write(end.rest + self._tokens(markup.before_answer))
+            if end.reason == "length":
+                break
+            given = end.rest + self._tokens(markup.after_answer)
+        return end
 
     @cached_property
     def _question_marks(self) -> frozenset[int]:

@@ -9,14 +9,14 @@ import structlog
 
 from gossamer.common.errors import GossamerError
 from gossamer.common.out_of_memory import is_out_of_memory
-from gossamer.training.chat.decoding import without_adapters
+from gossamer.training.chat.decoding import ROWS_MAX, Decoder, without_adapters
 from gossamer.training.chat.lockstep import Lockstep
 from gossamer.training.chat.prompts import ChatFormat
 from gossamer.training.models.tuning.tuned_model import TunedModel
 from gossamer.training.replay.pool import DRAWS, Pool
 from gossamer.training.replay.scripts import Chats, Scripts, Texts
 
-TEXTS_ON_CPU, TEXTS_ON_GPU = 16, 32
+TEXTS_ON_CPU = 16
 LENGTH_MAX = 1024
 """With the number of texts, this bounds the key-value cache."""
 
@@ -26,12 +26,11 @@ log = structlog.get_logger()
 class Writer:
     def __init__(self, tuned: TunedModel, pool: Pool, seed: bytes, clock: Callable[[], float]) -> None:
         self._tuned = tuned
-        self._model = without_adapters(tuned.model)
         self._pool = pool
         self._seed = seed
         self._clock = clock
-        is_on_cpu = tuned.model.get_input_embeddings().weight.is_cpu
-        self._texts = TEXTS_ON_CPU if is_on_cpu else TEXTS_ON_GPU
+        self._texts = ROWS_MAX
+        """The most at once."""
 
     def passes(self, seconds_max: float) -> Iterator[None]:
         """Add a batch of texts, one pass per item. If that fails for good, the run goes on with those that it has."""
@@ -50,15 +49,18 @@ class Writer:
 
     @cached_property
     def _scripts(self) -> Scripts:
-        with closing(ChatFormat(self._tuned.described, may_continue=True)) as chat_format:
-            return Chats(chat_format) if self._tuned.base_chats else Texts(chat_format)
+        tuned = self._tuned
+        with closing(ChatFormat(tuned.described, may_continue=True, style=tuned.prompt_style)) as chat_format:
+            return Chats(chat_format) if tuned.base_chats else Texts(chat_format)
 
     def _write(self, seconds_max: float) -> Iterator[None]:
         """Texts that are cut off are kept. Their targets are still the model's, and do not teach it to run on."""
         rng = random.Random(b"%b%d" % (self._seed, self._pool.batches))
+        decoder, length = Decoder(without_adapters(self._tuned.model)), min(self._pool.context, LENGTH_MAX)
+        fitting = TEXTS_ON_CPU if decoder.device.type == "cpu" else decoder.rows_in_memory(length)
+        self._texts = min(self._texts, fitting)
         scripts = self._scripts.sample(self._texts, rng)
-        texts = Lockstep(self._model, scripts, self._scripts.sampling, seed=rng.getrandbits(63), draws=DRAWS)
-        length = min(self._pool.context, LENGTH_MAX)
+        texts = Lockstep(decoder, scripts, self._scripts.sampling, seed=rng.getrandbits(63), draws=DRAWS)
         if texts.shared >= length:
             raise GossamerError("the chat template alone fills the run's context")
         seconds, began_s = 0.0, self._clock()
@@ -68,5 +70,5 @@ class Writer:
             seconds += pass_s
             yield
             began_s = self._clock()
-        self._pool.add(texts.writings, texts.shared, seconds + self._clock() - began_s)
+        self._pool.add(texts.writings, seconds + self._clock() - began_s)
         log.info("wrote texts for the replay", tokens=self._pool.tokens, seconds=round(self._pool.seconds))

@@ -1,21 +1,26 @@
 """Teach a model a language with and without the replay, in equal time, and measure what it keeps.
 
     python -m benchmarks.quality.language.replay [--model SmolLM2-135M-Instruct] [--languages cs it] [--steps N]
+    python -m benchmarks.quality.language.replay --alone
 
 The run with the replay has the spec that the planner writes. The other gets as many more steps as fit into the time
-that the replay took, including its writing. Times are those of the CPU.
+that the replay took, including its writing. Times are those of the CPU. With --alone, only the replay is trained,
+which should change nothing. The divergence and the entropy are exact, on the untrained model's answers.
 """
 
 import argparse
 import itertools
 import math
+import random
 import statistics
 import tempfile
 import time
 from collections.abc import Sequence
 from contextlib import closing
 from pathlib import Path
+from unittest.mock import patch
 
+import numpy as np
 import torch
 import trio
 from huggingface_hub import snapshot_download
@@ -30,14 +35,18 @@ from gossamer.node.planning.length import with_warmup_for
 from gossamer.node.planning.new_run import plan_run
 from gossamer.node.planning.request import DataUsage, LengthRequest, RunRequest
 from gossamer.training.chat.chat_check import ChatCheck
+from gossamer.training.chat.decoding import without_adapters
 from gossamer.training.chat.prompts import ChatFormat
+from gossamer.training.data.batches.windows import IGNORE_INDEX
 from gossamer.training.data.loading.location import DataLocation
 from gossamer.training.inner.language_task import LanguageTask
 from gossamer.training.inner.trainer import Trainer
 from gossamer.training.models.formats.table import BaseDtype
 from gossamer.training.models.pretrained import Pretrained
 from gossamer.training.models.streaming.loading import FrozenBase
+from gossamer.training.replay.pool import Pool
 from gossamer.training.replay.replay import Replay
+from gossamer.training.replay.writer import Writer
 from gossamer.training.spec.run_spec import RunSpec
 
 MODELS = {
@@ -124,6 +133,19 @@ class Trial:
         print(f"writing {replay.pool.tokens:,} tokens took {replay.pool.seconds / seconds:.1%} of the run")
         return trainer, seconds, statistics.median(plain_s)
 
+    def with_replay_alone(self) -> Trainer:
+        """Each step has one replayed sequence instead of the text."""
+        trainer, rng = self.trainer(self.spec), random.Random(self.spec.seed)
+        task = trainer.task
+        assert isinstance(task, LanguageTask)
+        with tempfile.TemporaryDirectory() as folder:
+            pool = Pool(Path(folder), task.spec.context)
+            writer = Writer(task, pool, b"%d" % self.spec.seed, time.process_time)
+            list(writer.passes(math.inf))
+            with patch.object(task, "batch_of", lambda _: task.as_batch(pool.sample(rng))):
+                trainer.run_slice(self.spec.train.steps)
+        return trainer
+
     def without_replay(self, steps: int) -> tuple[Trainer, float]:
         spec = with_warmup_for(replace(self.spec, data=replace(self.spec.data, replay=UNSET)), steps)
         trainer, began_s = self.trainer(spec), time.process_time()
@@ -135,9 +157,8 @@ class Trial:
         text = f"loss on the language {losses.mean:.4f}, on general text {losses.mixed[-1].mean:.4f}"
         if check is None:
             return text
-        chat = trainer.scorer.chat_scores(check, trainer.layout.views(trainer.read()))
-        ended = f"{sum(chat.endings)} of {len(chat.endings)} answers end"
-        return f"{text}, on former answers {chat.former_answers.mean:.4f}; {ended}"
+        endings = check.endings(trainer.layout.views(trainer.read()))
+        return f"{text}; {drift(trainer, check)}; {sum(endings)} of {len(endings)} answers end"
 
     def chat_check(self) -> ChatCheck | None:
         task = self.untrained.task
@@ -148,12 +169,27 @@ class Trial:
             return ChatCheck(chat_format, task.model, QUESTIONS)
 
 
+@torch.inference_mode()
+def drift(trainer: Trainer, check: ChatCheck) -> str:
+    model, base, sums = trainer.task.model, without_adapters(trainer.task.model), []
+    for answer in check.former_answers():
+        tokens, is_answer = torch.from_numpy(answer.tokens).long(), answer.targets[0] != IGNORE_INDEX
+        old, new = (each[0, is_answer].log_softmax(1) for each in (base(tokens).logits, model(tokens)))
+        terms = old.exp() * (old - new), -old.exp() * old, -new.exp() * new
+        sums.append([len(old), *(float(each.sum()) for each in terms)])
+    counts, *totals = np.array(sums).T
+    divergence, before, after = (each.sum() / counts.sum() for each in totals)
+    error = np.linalg.norm(totals[0] - divergence * counts) / counts.sum()
+    return f"KL divergence {divergence:.4f} +/- {2 * error:.4f}, entropy from {before:.3f} to {after:.3f}"
+
+
 def main(argv: Sequence[str] | None = None) -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawTextHelpFormatter)
     parser.add_argument("--model", choices=MODELS, default="SmolLM2-135M-Instruct")
     parser.add_argument("--languages", nargs="+", default=["cs", "it"], help="the defaults were chosen on cs")
     parser.add_argument("--steps", type=int, default=60)
     parser.add_argument("--seed", type=int, default=1)
+    parser.add_argument("--alone", action="store_true", help="train only on the replay")
     arguments = parser.parse_args(argv)
     set_up_trials()
     trials = {
@@ -161,6 +197,9 @@ def main(argv: Sequence[str] | None = None) -> None:
         for each in arguments.languages
     }
     check, equal_steps = next(iter(trials.values())).chat_check(), {}
+    if arguments.alone and check:
+        print(drift(next(iter(trials.values())).with_replay_alone(), check))
+        return
     for language, trial in trials.items():
         print(f"{language}, untrained: {trial.figures(trial.untrained, check)}")
         trainer, seconds, step_s = trial.with_replay()

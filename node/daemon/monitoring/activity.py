@@ -36,6 +36,8 @@ class Activity:
         self.text = ""
         self.follows_log = True
         """True while log lines set the activity, which is until the node is up and reports its own status."""
+        self.of_trainer = ""
+        """How far the trainer's latest measurement has come."""
         self.on_change: Callable[[str], None] | None = None
         """Receives each new text, on any thread."""
         self._clock = clock

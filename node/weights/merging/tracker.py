@@ -281,13 +281,18 @@ class MergeTracker:
         weights = await self._trainer.in_background(
             lambda: self._hasher.digest(adoption.state.weights_by_partition(), adoption.record.results)
         )
+        # A lone member's own weights are the merged ones, apart from compression.
+        is_alone = [*contributors] == [self._host.local]
+        skips_own = is_alone and self._evaluator is not None and "merged" in self._evaluator.measures
         return MergeReport(
             record=adoption.record_hash.hex(),
             height=adoption.record.height,
             contributors=contributors,
             weights_hash=weights.hex(),
             contributed=self._host.local in contributors,
-            loss_before=await self._final_loss("own", adoption, lambda: adoption.contribution),
+            loss_before=None
+            if skips_own
+            else await self._final_loss("own", adoption, lambda: adoption.contribution),
             loss_merged=await self._final_loss("merged", adoption, lambda: adoption.global_weights),
             duration_s=adoption.duration_s,
         )

@@ -10,8 +10,6 @@ from gossamer.netsim.plan.registry import ScenarioError, builtin_names, load_sce
 from gossamer.netsim.world.network import open_sim_network
 from gossamer.p2p.identity.keys import Identity
 from gossamer.p2p.transport import PeerInfo
-from gossamer.training.inner.tasks import TaskError
-from tests.training.one_byte.synthetic_learner import SyntheticTask
 
 
 async def test_dialling_a_missing_or_wrong_address(autojump_clock: object) -> None:
@@ -24,11 +22,6 @@ async def test_dialling_a_missing_or_wrong_address(autojump_clock: object) -> No
             await host.connect(PeerInfo(peer, ()))
         with pytest.raises(PeerUnreachable, match="connection refused"):
             await host.answers_at(peer, "/ip4/192.0.2.1/tcp/1")
-
-
-def test_a_stand_in_model_cannot_generate_text() -> None:
-    with pytest.raises(TaskError, match="cannot generate text"):
-        SyntheticTask("peer").sample({}, b"", 1, 1.0)
 
 
 def test_an_experiment_without_small_variants_has_no_small_form() -> None:

@@ -2,6 +2,7 @@
 
 import itertools
 import json
+import re
 from types import SimpleNamespace
 from unittest.mock import AsyncMock, Mock
 
@@ -98,6 +99,9 @@ async def test_a_result_is_measured_after_a_pause_and_survives_a_restart(adapted
         await recorder.measure_final(status)
         return recorder.annotate(status).result
 
+    shown = []
+    adapted.service._scorer.progress = lambda text: shown.append(f"{recorder.measured}: {text}")
+    adapted.service._scorer._known.clear()
     recorder = await start(OwnModel(adapted.service, ThreadCompute()))
     assert recorder.annotate(status).result is None
     assert (await finish(recorder, paused=True)).verdict == "unmeasured"
@@ -105,6 +109,8 @@ async def test_a_result_is_measured_after_a_pause_and_survives_a_restart(adapted
     assert result.loss_before == pytest.approx(adapted.before)
     assert result.loss_after == pytest.approx(held_out_loss(adapted.task, {}, None))
     assert result.trained_s == 1800 + 200
+    for model in ("the trained model", "the model before training"):
+        assert any(re.fullmatch(rf"{model}: scored (\S+) of \1 tokens", each) for each in shown)
     examples = await read_examples(disk)
     assert [ANSWERS[each.question] == each.expected for each in examples] == [True] * 3
     assert any(each.before != each.after for each in examples)
@@ -115,7 +121,8 @@ async def test_a_result_is_measured_after_a_pause_and_survives_a_restart(adapted
 
 def test_a_slow_model_gives_fewer_and_shorter_answers(adapted):
     task, clock = adapted.task, itertools.count(step=4).__next__
-    chat_format, decoder = ChatFormat(task.pretrained), Mock(wraps=Decoder(with_weights(task.model, {})))
+    chat_format, decoder = ChatFormat(task.pretrained), Decoder(with_weights(task.model, {}))
+    decoder.next_logits = Mock(wraps=decoder.next_logits)
     (only,) = answer_held_out(chat_format, decoder, task.held_out_sequences(), clock)
     chat_format.close()
     assert only.answer.endswith(CUT_OFF)
@@ -135,7 +142,7 @@ def test_continuations_are_sampled_reproducibly(tmp_path, monkeypatch):
     )
     (only,) = answer_held_out(chat_format, Decoder(model), [packed], lambda: 0)
     (again,) = answer_held_out(chat_format, Decoder(model), [packed], lambda: 0)
-    monkeypatch.setattr("gossamer.training.chat.examples.Sampling", lambda: Sampling(temperature=0))
+    monkeypatch.setattr(Sampling, "varied", lambda self: self)
     (greedy,) = answer_held_out(chat_format, Decoder(model), [packed], lambda: 0)
     chat_format.close()
     assert only == again != greedy

@@ -2,6 +2,7 @@
 
 import math
 import random
+from unittest.mock import Mock
 
 import pytest
 import tokenizers
@@ -43,53 +44,30 @@ def test_invalid_bytes_are_not_held_back_forever():
     assert "".join(stream.add(broken) for _ in range(HELD_TOKENS_MAX)) == "\ufffd" * HELD_TOKENS_MAX
 
 
-class ScriptedDecoder:
-    def __init__(self, tokens):
-        self._tokens = iter(tokens)
-
-    def next_logits(self, _):
-        return torch.eye(VOCABULARY)[next(self._tokens)] * 100
+def scripted(logits):
+    return Mock(device=torch.device("cpu"), next_logits=Mock(side_effect=logits))
 
 
 @pytest.mark.parametrize(
     ("max_tokens", "context", "text", "reason"),
     [
-        (None, 99, "Aé B", "stop"),
+        (0, 99, "Aé B", "stop"),
         (2, 99, "A", "length"),
         (3, 99, "A\ufffd", "length"),
         (9, 6, "Aé", "context"),
     ],
 )
 def test_answer_ends_at_a_stop_token_or_a_limit(max_tokens, context, text, reason):
-    decoder = ScriptedDecoder([*BYTE_LEVEL.encode(" Aé B").ids, STOP, 1])
+    decoder = scripted(torch.eye(VOCABULARY)[[*BYTE_LEVEL.encode(" Aé B").ids, STOP, 1], None])
     prompt = Prompt([1, 2], frozenset({STOP}), context, dropped=0)
-    answer, pieces = Answer(decoder, BYTE_LEVEL, prompt, Sampling(), max_tokens=max_tokens, seed=0), []
+    answer, pieces = Answer(decoder, BYTE_LEVEL, prompt, Sampling(max_new_tokens=max_tokens), seed=0), []
     while answer.finish_reason is None:
         pieces.append(answer.step())
     assert ("".join(pieces), answer.text, answer.finish_reason) == (text, text, reason)
 
 
-@pytest.mark.parametrize(
-    ("sampling", "possible"),
-    [
-        (Sampling(temperature=1, top_k=0, top_p=1), {0, 1, 2, 3}),
-        (Sampling(temperature=1, top_k=3, top_p=1), {1, 2, 3}),
-        (Sampling(temperature=1, top_p=0.6), {2, 3}),
-        (Sampling(temperature=1e-300), {3}),
-        (Sampling(temperature=0), {3}),
-        (Sampling(temperature=0, repetition_penalty=2), {2}),
-    ],
-)
-def test_sampling_parameters_restrict_the_choice(sampling, possible):
-    logits, generator = torch.tensor([0.1, 0.2, 0.3, 0.4]).log(), torch.Generator().manual_seed(0)
-    assert {sampling.choose(logits, [3, 3], generator) for _ in range(200)} == possible
-
-
-def test_invalid_recommendations_are_replaced_by_defaults():
-    config = {"temperature": 0.6, "top_k": "many", "top_p": 0, "repetition_penalty": math.nan}
-    assert Sampling.recommended(config) == Sampling(temperature=0.6)
-
-
-def test_diverged_model_is_reported():
+@pytest.mark.parametrize("temperature", [0, 1])
+def test_diverged_model_is_reported(temperature):
+    decoder, prompt = scripted([torch.tensor([[0.0, math.nan]])]), Prompt([1], frozenset(), 9, dropped=0)
     with pytest.raises(GossamerError, match="not a number"):
-        Sampling().choose(torch.tensor([0.0, math.nan]), [0], torch.Generator())
+        Answer(decoder, BYTE_LEVEL, prompt, Sampling(temperature=temperature), seed=0).step()

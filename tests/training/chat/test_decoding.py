@@ -1,14 +1,16 @@
 """Cached decoding gives the logits of a full forward pass, and does not interfere with training."""
 
+import numpy as np
 import pytest
 import torch
 import transformers
 
-from gossamer.training.chat.decoding import BatchDecoder, Decoder, with_weights
+from gossamer.training.chat.decoding import Decoder, with_weights
 from gossamer.training.inner.model_changes import ModelChanges
 from gossamer.training.models.adapters import lora
 from gossamer.training.models.forward.packed_inputs import take_packed_inputs
 from gossamer.training.spec.models import LoraSpec
+from tests.training.chat.generating import logits_after
 from tests.training.tiny_models import CONFIGS
 
 SMALL = {"vocab_size": 64, "hidden_size": 16, "num_hidden_layers": 2, "initializer_range": 0.3}
@@ -45,20 +47,21 @@ def test_logits_match_a_full_pass_as_the_conversation_grows_and_changes(kind):
     decoder = Decoder(model)
     growing = [TOKENS[:length] for length in range(5, 12)]
     for tokens in [*growing, TOKENS, TOKENS, [*TOKENS[:9], 40, 41], TOKENS[:3], [50], TOKENS[4:]]:
-        torch.testing.assert_close(decoder.next_logits(tokens), uncached(model, tokens), atol=1e-4, rtol=1e-4)
+        torch.testing.assert_close(
+            logits_after(decoder, tokens), uncached(model, tokens), atol=1e-4, rtol=1e-4
+        )
 
 
-@pytest.mark.parametrize("kind", sorted(CACHES.keys() - {"long rope"}))
+@pytest.mark.parametrize("kind", CACHES)
 def test_a_batch_has_the_logits_of_its_sequences_while_some_of_them_end(kind):
     model = build(kind)
-    decoder, rows, start = BatchDecoder(model), [TOKENS, TOKENS[::-1], [20 + each for each in TOKENS]], 0
-    for end in range(3, 10):
-        logits = decoder.advance([row[start:end] for row in rows])
-        expected = torch.stack([uncached(model, row[:end]) for row in rows])
-        torch.testing.assert_close(logits, expected, atol=1e-4, rtol=1e-4)
-        kept = {4: [0, 2], 7: [1]}.get(end, range(len(rows)))
-        decoder.keep(kept)
-        rows, start = [rows[number] for number in kept], end
+    decoder, rows = Decoder(model), np.array([TOKENS, TOKENS[::-1], [20 + each for each in TOKENS]])
+    for end in range(3, 11):
+        expected = torch.stack([uncached(model, row[:end].tolist()) for row in rows])
+        torch.testing.assert_close(decoder.next_logits(rows[:, :end]), expected, atol=1e-4, rtol=1e-4)
+        if end == 4 and decoder.keep([0, 2]):
+            rows = rows[[0, 2]]
+    assert (len(rows) == 2) == (kind in ("gpt2", "llama", "long rope"))
 
 
 def test_only_new_tokens_are_computed():
@@ -66,7 +69,7 @@ def test_only_new_tokens_are_computed():
     model.get_input_embeddings().register_forward_pre_hook(lambda _, args: lengths.append(args[0].shape[1]))
     decoder = Decoder(model)
     for tokens in (TOKENS[:5], TOKENS[:6], TOKENS[:10], [*TOKENS[:8], 40, 41]):
-        decoder.next_logits(tokens)
+        logits_after(decoder, tokens)
     assert lengths == [5, 1, 4, 2]
 
 
@@ -76,10 +79,10 @@ def test_an_interrupted_pass_leaves_no_partial_cache():
 
     model = build("llama")
     decoder = Decoder(model)
-    decoder.next_logits(TOKENS[:5])
+    logits_after(decoder, TOKENS[:5])
     with model.model.layers[1].register_forward_pre_hook(interrupt), pytest.raises(KeyboardInterrupt):
-        decoder.next_logits(TOKENS[:6])
-    torch.testing.assert_close(decoder.next_logits(TOKENS[:6]), uncached(model, TOKENS[:6]))
+        logits_after(decoder, TOKENS[:6])
+    torch.testing.assert_close(logits_after(decoder, TOKENS[:6]), uncached(model, TOKENS[:6]))
 
 
 @pytest.mark.parametrize(("kind", "adapters"), [("gpt2", False), ("llama", True)])
@@ -98,6 +101,6 @@ def test_copy_keeps_its_weights_while_the_model_trains(kind, adapters):
     torch.testing.assert_close(model(inputs), before, atol=0, rtol=0)
     for tensor in trained.values():
         tensor.data.add_(1)
-    torch.testing.assert_close(Decoder(copy).next_logits(TOKENS), expected)
+    torch.testing.assert_close(logits_after(Decoder(copy), TOKENS), expected)
     shared = {*map(id, copy.parameters())} & {*map(id, model.parameters())}
     assert shared == {id(tensor) for tensor in model.parameters() if not tensor.requires_grad}

@@ -21,6 +21,7 @@ from gossamer.training.models.streaming.loading import FrozenBase
 from gossamer.training.publish.model_card import ModelCard
 from gossamer.training.publish.model_folder import write_model
 from tests.devices.runs import relative_error
+from tests.training.chat.generating import logits_after
 from tests.training.streamed_runs import gradient_of, make_run, with_layers
 from tests.training.tiny_models import CHATML
 
@@ -103,5 +104,5 @@ def test_exported_adapters_answer_on_a_base_in_4_bits(run, tmp_path):
     write_model(tmp_path, trainer.task, weights, merged=False, card=card)
     model = chat_models.load_named(str(tmp_path), None, NodeConfig(device="cpu", base_precision="4bit"))
     model.close()
-    expected = Decoder(with_weights(trainer.task.model, weights)).next_logits([5, 6, 7])
-    assert relative_error(model._decoders[model.which].next_logits([5, 6, 7]), expected) < 0.05
+    expected = logits_after(Decoder(with_weights(trainer.task.model, weights)), [5, 6, 7])
+    assert relative_error(logits_after(model._decoders[model.which], [5, 6, 7]), expected) < 0.05

@@ -16,7 +16,7 @@ from gossamer.training.data.documents import ChatMessage, Conversation
 from gossamer.training.models.pretrained import Pretrained
 from gossamer.training.models.templates import template_process
 from gossamer.training.models.templates.chat_templates import TEMPLATE_FILE, Renderer
-from gossamer.training.models.templates.prompt_style import PLAIN, PromptStyle, for_llama_cpp
+from gossamer.training.models.templates.prompt_style import PromptStyle, for_llama_cpp
 from gossamer.training.publish.companion_files import companion_files
 from gossamer.training.publish.gguf.export import write_gguf
 from gossamer.training.tokens.tokenization import ModelEncoder
@@ -59,7 +59,7 @@ def rendered(template, **options):
 
 
 @pytest.mark.parametrize(
-    "style", [PLAIN, PromptStyle(reasons=True), PromptStyle(reasons=True, enable_thinking=True)]
+    "style", [PromptStyle(), PromptStyle(reasons=True), PromptStyle(reasons=True, enable_thinking=True)]
 )
 @pytest.mark.parametrize("name", TEMPLATES)
 def test_prompts_are_prefixes_of_the_trained_tokens(name, style):
@@ -78,7 +78,7 @@ def test_prompts_are_prefixes_of_the_trained_tokens(name, style):
 
 
 def test_an_example_is_asked_like_a_chat():
-    chat = ChatFormat(model := model_with(TEMPLATES["merged newlines"]))
+    chat = ChatFormat(model := model_with(TEMPLATES["merged newlines"]), style=PromptStyle())
     tokens, mask = ModelEncoder(model).encode([Conversation(tuple(HISTORY[:2]))])[0][:2]
     first = mask.argmax()
     expected = chat.prompt(HISTORY[:1], context=999, max_tokens=None)
@@ -86,7 +86,7 @@ def test_an_example_is_asked_like_a_chat():
 
 
 def test_reasoning_can_be_asked_for():
-    chat = ChatFormat(model_with(TEMPLATES["merged newlines"]))
+    chat = ChatFormat(model_with(TEMPLATES["merged newlines"]), style=PromptStyle())
     assert chat.tokenizer.decode(
         chat.prompt(HISTORY, context=999, max_tokens=None, think=True).tokens
     ).endswith(OPEN)
@@ -99,8 +99,8 @@ def test_reasoning_can_be_asked_for():
 
 
 def test_an_export_can_be_tuned_again_in_another_style():
-    first = ChatFormat(model_with(TEMPLATES["merged newlines"])).template.text
-    assert ChatFormat(model_with(first)).template.text == first
+    first = ChatFormat(model_with(TEMPLATES["merged newlines"]), style=PromptStyle()).template.text
+    assert ChatFormat(model_with(first), style=PromptStyle()).template.text == first
     assert rendered(ChatFormat(model_with(first), style=PromptStyle(reasons=True)).template.text).endswith(
         OPEN
     )
@@ -116,7 +116,7 @@ def test_a_task_finds_the_style_of_its_data(tmp_path):
 def test_gguf_and_its_modelfile_have_the_trained_prompt(tmp_path):
     save_model(tmp_path / "base", "smollm2", template=TEMPLATES["other markup"])
     task, weights = tuned_model(tmp_path / "base")
-    task.prompt_style, opening = PLAIN, "assistant\n<think></think>"
+    task.prompt_style, opening = PromptStyle(), "assistant\n<think></think>"
     written = write_gguf(tmp_path / "model.gguf", task, weights, name="parrots", run="ab12")
     template = gguf.GGUFReader(tmp_path / "model.gguf").fields["tokenizer.chat_template"].contents()
     assert rendered(template, enable_thinking=True).endswith(opening)

@@ -53,3 +53,12 @@ def test_impossible_requests_are_explained(chat_format):
     with pytest.raises(ChatError, match="no system role") as refused:
         chat_format.prompt([ChatMessage("system", "refused"), *turns("Q")], context=99, max_tokens=None)
     assert "without a system prompt" in refused.value.fix
+
+
+def test_a_template_that_leaves_out_the_question_is_refused(tmp_path):
+    parts = "{% for m in messages %}{{ m.role }}{% for part in m.content %}{{ part.text }}{% endfor %}{% endfor %}"
+    save_model(tmp_path, "llama", chat=parts)
+    with closing(ChatFormat(Pretrained.read(tmp_path))) as chat_format:
+        with pytest.raises(ChatError, match="leaves out the question"):
+            chat_format.prompt(turns(["Where?"]), context=99, max_tokens=None)
+        assert chat_format.prompt(turns(["Where?"]), context=99, max_tokens=None, raw=True).tokens

@@ -1,6 +1,7 @@
 """Hugging Face tasks: tokenization, packing, held-out data, and end-to-end training in each mode."""
 
 import random
+from functools import partial
 from pathlib import Path
 
 import numpy as np
@@ -28,6 +29,7 @@ from gossamer.training.one_byte.directions import direction_words, signs_of
 from gossamer.training.one_byte.learner import OneByteLearner, ProbeRun, build_one_byte_task
 from gossamer.training.spec.run_spec import RunSpec, SpecError, check_startable, parse_run_spec
 from gossamer.training.spec.sections import AdamWSpec
+from tests.training.chat.generating import continuation
 from tests.training.exports import export_safetensors
 from tests.training.inner.language_tasks import chats as chats
 from tests.training.inner.language_tasks import merging_spec, merging_task
@@ -111,11 +113,12 @@ def test_held_out_text_matches_the_byte_level_corpus(task: Task, text: Path) -> 
 
 def test_sample_returns_the_requested_number_of_bytes(task: Task) -> None:
     weights = {name: parameter.detach() for name, parameter in task.model.named_parameters()}
-    written = task.sample(weights, b"file 3", 50, 0.8)
-    assert len(written) == 50
-    assert written == task.sample(weights, b"file 3", 50, 0.8)
-    assert written != task.sample(weights, b"file 3", 50, 0.0)
-    assert len(task.sample(weights, b"", 3 * POSITIONS, 0.0)) == 3 * POSITIONS
+    sample = partial(continuation, spec_of(), task, weights)
+    written = sample("file 3", 50, 0.8)
+    assert written == sample("file 3", 50, 0.8) != sample("file 3", 50, 0.0)
+    # Bytes that are no character become one replacement character.
+    for text, count in ((written, 50), (sample("", 3 * POSITIONS, 0.0), 3 * POSITIONS)):
+        assert count <= len(text.encode()) <= count + 2
 
 
 def test_a_tokenizer_of_another_model_is_refused(tmp_path: Path, text: Path) -> None:

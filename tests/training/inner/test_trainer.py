@@ -3,6 +3,7 @@
 import json
 import math
 from collections.abc import Callable
+from functools import partial
 
 import msgspec
 import pytest
@@ -10,14 +11,15 @@ import torch
 from safetensors.torch import load, save
 from torch.nn import functional as F
 
+from gossamer.common.errors import GossamerError
 from gossamer.training.devices.selection import DeviceError, resolve_device
 from gossamer.training.inner.learner import Learner
-from gossamer.training.inner.tasks import TaskError
 from gossamer.training.inner.trainer import CheckpointError, Trainer
 from gossamer.training.outer.averaging import weights_hash
 from gossamer.training.spec.models import MlpSpec
 from gossamer.training.spec.run_spec import RunSpec
 from gossamer.training.spec.sections import AdamWSpec
+from tests.training.chat.generating import continuation
 
 MakeTrainer = Callable[..., Trainer]
 
@@ -249,15 +251,15 @@ def test_given_weights_are_evaluated_without_touching_the_live_ones(trainer: Tra
 def test_samples_are_deterministic_and_of_the_requested_length(trainer: Trainer, kind: str) -> None:
     trainer.run_slice(5)
     values = trainer.read().to(trainer.device)
-    weights, task = trainer.layout.views(values), trainer.task
+    weights, sample = trainer.layout.views(values), partial(continuation, trainer.spec, trainer.task)
     if kind == "mlp":
-        with pytest.raises(TaskError, match="generate text"):
-            task.sample(weights, b"file", 40, 0.8)
+        with pytest.raises(GossamerError, match="generate text"):
+            sample(weights, "file", 40, 0.8)
         return
-    text = task.sample(weights, b"file", 40, 0.8)
-    assert len(text) == 40
-    assert task.sample(weights, b"file", 40, 0.8) == text
-    assert len(task.sample(trainer.layout.views(torch.zeros_like(values)), b"", 3, 0.0)) == 3
+    text = sample(weights, "file", 40, 0.8)
+    assert len(text) <= 40 <= len(text.encode())
+    assert sample(weights, "file", 40, 0.8) == text
+    assert len(sample(trainer.layout.views(torch.zeros_like(values)), "", 3, 0.0)) == 3
 
 
 @pytest.mark.parametrize("name", ["cuda:99", "cpu:1", "tpu", "cuda:x", "", "cpu:"])

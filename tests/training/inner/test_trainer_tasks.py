@@ -77,9 +77,6 @@ class TokensTask:
     def held_out(self, bytes_max: int | None) -> Iterator[Batch]:
         yield self.batch(1000)
 
-    def sample(self, weights: dict[str, Tensor], prompt: bytes, count: int, temperature: float) -> bytes:
-        raise NotImplementedError
-
 
 @pytest.fixture
 def make(spec: RunSpec) -> Callable[..., Trainer]:

@@ -13,7 +13,6 @@ from torch import Tensor, nn
 
 from gossamer.training.data.batches.windows import Batch
 from gossamer.training.data.splits.overlap import NO_OVERLAP
-from gossamer.training.inner.tasks import TaskError
 from gossamer.training.one_byte.learner import OneByteLearner
 from gossamer.training.spec.run_spec import RunSpec
 
@@ -57,12 +56,6 @@ class SyntheticTask:
     def held_out(self, bytes_max: int | None) -> Iterator[Batch]:
         """Yield one example, which is the same on every node."""
         yield torch.ones(1, PARAMETERS // 2), torch.tensor([0])
-
-    def sample(self, weights: dict[str, Tensor], prompt: bytes, count: int, temperature: float) -> bytes:
-        """Raise TaskError, because the model cannot generate text."""
-        raise TaskError(
-            "this model cannot generate text", why="it is a test stub", fix="use a language model"
-        )
 
 
 def synthetic_learner(spec: RunSpec, run: bytes, peer: str) -> OneByteLearner:

@@ -158,7 +158,10 @@ def test_chat_model_has_its_template_stop_tokens_and_license(tmp_path):
         "---\nlicense: other\nlicense_link: >-\n  https://example.org/terms\n---\n"
     )
     (base / "LICENSE").write_text('The "Model"\nis free.\n')
-    (base / "generation_config.json").write_text('{"eos_token_id": 2, "temperature": 0.6, "top_k": "all"}')
+    settings = {"do_sample": True, "temperature": 0.5, "top_k": "all", "suppress_tokens": [7, 1 << 20]}
+    (base / "generation_config.json").write_text(
+        json.dumps(settings | {"eos_token_id": 2, "stop_strings": "Q:"})
+    )
     written = write_gguf(tmp_path / "my model.gguf", *tuned_model(base), name="phi3 parrots", run="ab12")
     fields = read(tmp_path / "my model.gguf")[0]
     expected = {
@@ -170,6 +173,11 @@ def test_chat_model_has_its_template_stop_tokens_and_license(tmp_path):
         "tokenizer.ggml.eos_token_id": SPECIAL.index("</s>"),
         "tokenizer.ggml.eot_token_id": SPECIAL.index("<|done|>"),
         "tokenizer.ggml.add_bos_token": True,
+        "tokenizer.ggml.suppress_tokens": [7],
+        "general.sampling.temp": 0.5,
+        "general.sampling.top_k": 50,
+        "general.sampling.top_p": 1,
+        "general.sampling.min_p": 0,
     }
     assert {key: fields[key] for key in expected} == expected
     assert len(fields["tokenizer.ggml.tokens"]) == VOCABULARY
@@ -178,7 +186,8 @@ def test_chat_model_has_its_template_stop_tokens_and_license(tmp_path):
     assert 'FROM "./my model.gguf"\n' in text
     assert "<s>" not in text, "Ollama adds it"
     assert text.endswith(
-        'PARAMETER stop "<|done|>"\nPARAMETER stop "</s>"\nPARAMETER repeat_penalty 1.0\nPARAMETER temperature 0.6\n'
+        'PARAMETER stop "<|done|>"\nPARAMETER stop "</s>"\nPARAMETER stop "Q:"\nPARAMETER temperature 0.5\n'
+        "PARAMETER top_k 50\nPARAMETER top_p 1.0\nPARAMETER min_p 0.0\nPARAMETER repeat_penalty 1.0\n"
         'LICENSE """The "Model"\nis free.\n"""\n'
     )
 

@@ -12,7 +12,7 @@ import numpy as np
 import pytest
 import torch
 
-from gossamer.training.models.templates.prompt_style import PLAIN
+from gossamer.training.models.templates.prompt_style import PromptStyle
 from gossamer.training.publish.gguf.export import write_gguf
 from tests.training.publish.gguf_models import (
     MODELS,
@@ -129,7 +129,7 @@ def test_llama_cpp_asks_with_the_trained_prompt(tmp_path):
     )
     save_model(tmp_path / "base", "smollm2", template=template)
     task, weights = tuned_model(tmp_path / "base")
-    task.prompt_style, model, session = PLAIN, tmp_path / "model.gguf", tmp_path / "session"
+    task.prompt_style, model, session = PromptStyle(), tmp_path / "model.gguf", tmp_path / "session"
     write_gguf(model, task, weights, name="parrots", run="ab12")
     options = ["--jinja", "-cnv", "--single-turn", "--prompt-cache", session, "--prompt-cache-all"]
     run("llama-completion", "-m", model, "-p", "Hi", "-n", "2", *options, *EXACT)

@@ -4,6 +4,7 @@ import itertools
 import json
 import random
 from contextlib import closing
+from unittest.mock import patch
 
 import numpy as np
 import pytest
@@ -11,8 +12,8 @@ import torch
 from msgspec import UNSET
 from msgspec.structs import replace
 
-from gossamer.training.chat.chat_check import QUESTIONS, ChatCheck
-from gossamer.training.chat.decoding import without_adapters
+from gossamer.training.chat.chat_check import QUESTIONS, THINKING_TOKENS_MAX, ChatCheck
+from gossamer.training.chat.decoding import Decoder, without_adapters
 from gossamer.training.chat.lockstep import Lockstep, until
 from gossamer.training.chat.prompts import ChatFormat
 from gossamer.training.chat.sampling import Sampling
@@ -29,7 +30,7 @@ from gossamer.training.spec.token_rows import pack_rows
 from tests.node.result.tuned_runs import save_base
 from tests.training.data_files import write_stories
 from tests.training.inner.language_tasks import merging_spec
-from tests.training.tiny_models import CHATML, save_model
+from tests.training.tiny_models import CHATML, edit_json, save_model
 
 THINKING = CHATML + "{%- if add_generation_prompt and enable_thinking is false %}<think></think>{%- endif %}"
 STEP_S, PASS_S = 100.0, 1.0
@@ -54,15 +55,21 @@ class Run:
             self.trainer.replay = Replay(
                 self.spec, self.trainer.task, folder / "replay", b"a", lambda: self.now_s
             )
-            self.trainer.replay._writer._model.register_forward_pre_hook(self._count_pass)
 
-    def _count_pass(self, *_):
-        self.now_s, self.passes = self.now_s + PASS_S, self.passes + 1
+    def step(self, rows_max=99):
+        def next_logits(decoder, tokens, length_max, plain=Decoder.next_logits):
+            if len(tokens) > rows_max:
+                raise torch.OutOfMemoryError
+            self.now_s, self.passes = self.now_s + PASS_S, self.passes + 1
+            return plain(decoder, tokens, length_max)
 
-    def take(self, steps):
+        with patch.object(Decoder, "next_logits", next_logits):
+            return self.trainer.run_slice(1)
+
+    def take(self, steps, **limit):
         reports = []
         for _ in range(steps):
-            reports.append(self.trainer.run_slice(1))
+            reports.append(self.step(**limit))
             self.now_s += STEP_S
         return reports
 
@@ -109,14 +116,26 @@ def test_writing_takes_at_most_a_tenth_of_the_run(folder, steps):
     assert 0 < run.passes * PASS_S == run.trainer.replay.pool.seconds <= steps * STEP_S / 10
 
 
-def test_a_long_run_of_a_slow_writer_stays_within_its_time_and_its_disk():
+@pytest.mark.parametrize(("batch_tokens", "is_filled"), [(12_000, False), (120_000, True)])
+def test_a_long_run_writes_for_a_fiftieth_of_its_time_and_stays_within_its_disk(batch_tokens, is_filled):
     step_s, batch_s, steps, writing_s, written = 14.0, 45.0, 30_000, 0.0, 0
     for step in range(1, steps):
         spent = budget.Spent(step * step_s, writing_s, step * 3640, written, step / steps)
         if seconds := min(batch_s, budget.writing_time(spent)):
-            writing_s, written = writing_s + seconds, written + 12_000
+            writing_s, written = writing_s + seconds, written + batch_tokens
         assert writing_s <= step * step_s / 10 + batch_s
-    assert budget.POOL_TOKENS_MAX <= written <= budget.POOL_TOKENS_MAX + 12_000
+    assert round(writing_s) <= steps * step_s / 50
+    assert budget.AMPLE_TOKENS <= written <= budget.POOL_TOKENS_MAX + batch_tokens
+    assert (written >= budget.POOL_TOKENS_MAX) == is_filled
+
+
+def test_the_sharpened_targets_of_an_earlier_release_are_replaced(folder):
+    Run(folder).take(3)
+    (folder / "replay/texts-0.safetensors").rename(folder / "replay/0.safetensors")
+    run = Run(folder)
+    assert not any(run.trainer.replay.sequences(step) for step in range(9))
+    run.take(3)
+    assert [each.name for each in (folder / "replay").iterdir()] == ["texts-0.safetensors"]
 
 
 def test_a_restart_keeps_the_texts_and_the_time_that_they_took(folder):
@@ -132,7 +151,7 @@ def test_a_restart_keeps_the_texts_and_the_time_that_they_took(folder):
 
 def test_a_damaged_file_is_reported_and_replaced(folder, log_entries):
     Run(folder).take(3)
-    (folder / "replay/0.safetensors").write_bytes(b"damaged")
+    (folder / "replay/texts-0.safetensors").write_bytes(b"damaged")
     run = Run(folder)
     run.take(3)
     assert any("damaged file" in each["event"] for each in log_entries)
@@ -143,19 +162,14 @@ def test_writing_is_suspended_for_the_node_s_commands(folder):
     run = Run(folder)
     run.take(2)
     run.trainer.should_suspend = lambda: True
-    assert (run.trainer.run_slice(1).steps, run.passes, run.trainer.is_within_step) == (0, 1, True)
+    assert (run.step().steps, run.passes, run.trainer.is_within_step) == (0, 1, True)
     run.trainer.should_suspend = lambda: False
     assert (run.trainer.run_slice(1).steps, run.trainer.is_within_step) == (1, False)
 
 
 def test_fewer_texts_are_written_at_once_if_memory_runs_out(folder):
-    def limit(_, arguments, keywords):
-        if len(keywords["input_ids"]) > 4:
-            raise torch.OutOfMemoryError
-
     run = Run(folder)
-    run.trainer.replay._writer._model.register_forward_pre_hook(limit, with_kwargs=True)
-    run.take(3)
+    run.take(3, rows_max=4)
     assert 0 < run.trainer.replay.pool.tokens <= 4 * run.spec.model.context
 
 
@@ -178,12 +192,12 @@ def test_the_writer_is_the_untrained_model_whatever_the_adapters_have_learned(fo
 
 def test_the_targets_of_a_stored_text_follow_the_model_s_probabilities(folder):
     model = without_adapters(Run(folder).trainer.task.model)
-    texts = Lockstep(
-        model, [until([7, 8, 9], (), 0) for _ in range(400)], Sampling(temperature=1), seed=0, draws=8
-    )
+    sampling = Sampling(temperature=0.3, max_new_tokens=1)
+    scripts = [until([7, 8, 9], sampling, None) for _ in range(400)]
+    texts = Lockstep(Decoder(model), scripts, sampling, seed=0, draws=8)
     list(texts.passes(8))
     pool, rng = Pool(folder / "pool", context=3), random.Random(0)
-    pool.add(texts.writings, texts.shared, 1.0)
+    pool.add(texts.writings, 1.0)
     tokens, _, targets = map(np.concatenate, zip(*(pool.sample(rng) for _ in range(2000)), strict=True))
     assert (tokens == [7, 8, 9]).all()
     assert (targets[:, :2] == IGNORE_INDEX).all()
@@ -219,6 +233,35 @@ def test_chats_have_the_template_s_form_varied_questions_several_turns_and_think
     turn = f"<|im_end|>\n<|im_start|>user\n{question}{plain}"
     assert forms == {thinking, plain, plain + turn, plain + 2 * turn}
     assert len(openings) == 30
+
+
+def test_a_model_that_always_thinks_is_replayed_and_checked_while_thinking(tmp_path):
+    save_base(tmp_path / "base", has_start=False)
+    (tmp_path / "base/chat_template.jinja").write_text(
+        CHATML + "{{ '<think>' if add_generation_prompt else '' }}"
+    )
+    write_stories(tmp_path / "texts")
+    run = Run(tmp_path)
+    scripts = run.trainer.replay._writer._scripts.sample(9, random.Random(0))
+    with closing(ChatFormat(Pretrained.read(tmp_path / "base"))) as chat_format:
+        chats = [scripted(each, chat_format, ["?", "A<|im_end|>"]) for each in scripts]
+    assert {each.partition("assistant\n")[2] for each in chats} == {"<think>A"}
+    check = run.trainer.scorer._chat_check
+    assert chat_format.tokenizer.decode(check._prompts[0].tokens).endswith("<think>")
+    assert check._tokens_max == THINKING_TOKENS_MAX
+
+
+def test_sharper_logits_do_not_lower_the_loss_on_former_answers(tmp_path):
+    model = save_base(tmp_path, has_start=False)
+    edit_json(tmp_path / "generation_config.json", max_new_tokens=40)
+    with closing(ChatFormat(Pretrained.read(tmp_path))) as chat_format:
+        answers = list(ChatCheck(chat_format, model).former_answers())
+    logits = torch.cat([model(torch.tensor(each.tokens).long()).logits[0] for each in answers])
+    targets = torch.cat([torch.tensor(each.targets[0]) for each in answers])
+    flatter, plain, sharper = (
+        torch.nn.functional.cross_entropy(each * logits, targets) for each in (0.7, 1, 1.4)
+    )
+    assert plain < min(flatter, sharper)
 
 
 def test_a_base_model_replays_plain_text_and_has_no_chat_check(tmp_path):

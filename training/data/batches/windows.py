@@ -17,10 +17,3 @@ def on_device(array: NDArray[Any], device: torch.device) -> Tensor:
     """Copy ``array`` to ``device`` without waiting for a GPU. The caller may free the array immediately."""
     # CUDA stages pageable memory before the call returns; other devices may read it later.
     return torch.from_numpy(array).to(device, non_blocking=device.type == "cuda")
-
-
-def sample_symbol(logits_V: Tensor, temperature: float, generator: torch.Generator) -> int:
-    """Sample the next symbol from CPU logits. A ``temperature`` of 0 takes the argmax."""
-    if temperature > 0:
-        return int(torch.multinomial((logits_V / temperature).softmax(0), 1, generator=generator))
-    return int(logits_V.argmax())

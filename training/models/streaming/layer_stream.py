@@ -62,6 +62,7 @@ class LayerStream:
         self._in_ram: dict[int, Weights] = {}
         self._evicts_to_ram = device.type not in ("cpu", "mps") and not is_integrated(device)
         self._eviction = threading.Lock()
+        self._resident_copies = weakref.WeakSet[nn.Module]()
         self._pool = BufferPool(device)
         self.prefetcher = Prefetcher(self._read, reader.unpack, device)
         self._interceptor: Interceptor | None = None
@@ -154,7 +155,20 @@ class LayerStream:
             self._interceptor = None
 
     def serve_copy(self, model: nn.Module) -> None:
-        """Make a copy of the model's modules usable for inference on any thread, whichever layers are streamed."""
+        """Keep a copy of the model's modules usable for inference. On a CPU, any thread may then run it."""
+        with self._eviction:
+            if self.streamed:
+                self._stream_copy(model)
+            elif self.device.type != "cpu":
+                self._resident_copies.add(model)
+            else:  # It keeps its weights, which an eviction could otherwise take in the middle of a product.
+                for module in model.modules():
+                    own = module._parameters.items()
+                    module._parameters |= {
+                        name: nn.Parameter(each, False) for name, each in own if each is not None
+                    }
+
+    def _stream_copy(self, model: nn.Module) -> None:
         for index, layer in enumerate(self._layers_of(model)):
             layer.forward = partial(self._call_copy, index, weakref.ref(layer))
 
@@ -185,6 +199,8 @@ class LayerStream:
             for index, layer in enumerate(self.layers):
                 self._parameters_of(index)
                 layer.forward = partial(self._call, index)
+            for each in self._resident_copies:
+                self._stream_copy(each)
         self.streamed = sorted([*self.streamed, *indices])
 
     def _parameters_of(self, index: int) -> list[nn.Parameter]:

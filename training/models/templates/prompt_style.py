@@ -44,9 +44,6 @@ class PromptStyle(msgspec.Struct, frozen=True):
         )
 
 
-PLAIN = PromptStyle()
-
-
 class _Signs(NamedTuple):
     heads: tuple[str, str]
     """The text before the first message, if that is a question and if it is a system message."""

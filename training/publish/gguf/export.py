@@ -1,7 +1,6 @@
 """Exports a trained model as a GGUF file and an Ollama Modelfile."""
 
 import itertools
-import math
 import re
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import closing, nullcontext
@@ -15,6 +14,7 @@ from msgspec import UNSET
 from torch import Tensor
 
 from gossamer.common.system.files import write_text
+from gossamer.training.chat.sampling import Sampling, base_settings
 from gossamer.training.data.documents import Conversation, RefusedDocument
 from gossamer.training.models import huggingface
 from gossamer.training.models.formats.table import BaseDtype
@@ -23,7 +23,7 @@ from gossamer.training.models.pretrained import Pretrained
 from gossamer.training.models.templates.prompt_style import PromptStyle, for_llama_cpp
 from gossamer.training.models.tuning.tuned_checkpoint import tuned_tensors
 from gossamer.training.models.tuning.tuned_model import TunedModel
-from gossamer.training.publish.generation_config import base_settings, stop_tokens
+from gossamer.training.publish.generation_config import stop_tokens
 from gossamer.training.publish.gguf import modelfile
 from gossamer.training.publish.gguf.architectures import architecture_of
 from gossamer.training.publish.gguf.errors import GgufError
@@ -36,15 +36,6 @@ from gossamer.training.publish.receipt import Receipt
 from gossamer.training.tokens.tokenization import ModelEncoder
 
 Quantization = Literal["q8_0", "q4_k_m"]
-
-_SAMPLING_KEYS = {
-    "temperature": "temperature",
-    "top_k": "top_k",
-    "top_p": "top_p",
-    "min_p": "min_p",
-    "repetition_penalty": "repeat_penalty",
-}
-"""Ollama's names for the keys of a generation config."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -111,8 +102,8 @@ class _Conversion:
         self._architecture.describe(self._writer)
         self._computed = list(self._architecture.computed_parts())
         self._planned = [*self._computed, *self._architecture.planned_parts()]
-        self._sampling = _sampling(base_settings(pretrained))
         size = model.get_input_embeddings().num_embeddings
+        self._sampling = Sampling.of(base_settings(pretrained), size)
         with closing(ModelEncoder(pretrained)) as encoder:
             encoder.ask_in(style)
             prompt = _typical_prompt(encoder) if chats else ""
@@ -195,6 +186,9 @@ class _Conversion:
             if token is not None:
                 add(token)
         writer.add_array("tokenizer.ggml.eos_token_ids", self._stops)  # Only Ollama reads this list.
+        suppressed = self._sampling.rules.get("suppress_tokens", ())
+        if suppressed := [each for each in suppressed if each < len(self._vocabulary.tokens)]:
+            writer.add_array("tokenizer.ggml.suppress_tokens", suppressed)
         writer.add_add_bos_token(self._added_bos is not None)
         writer.add_add_eos_token(False)
         if self._chat_template is not None:
@@ -220,11 +214,12 @@ class _Conversion:
                 "there is no Modelfile, because the chat template cannot be translated for Ollama;"
                 " llama.cpp uses the original"
             )
+        ends = [self._vocabulary.tokens[token] for token in self._stops if self._is_special(token)]
         text = modelfile.modelfile_text(
             out,
             template=self._ollama_template,
-            stops=[self._vocabulary.tokens[token] for token in self._stops if self._is_special(token)],
-            sampling=self._sampling,
+            stops=[*ends, *self._sampling.stop_strings],
+            sampling=_parameters(self._sampling),
             licenses=license.texts,
         )
         with receipt.replacing(path) as partial:
@@ -268,26 +263,21 @@ def _added_bos(encoder: ModelEncoder, prompt: str) -> int | None:
     return int(full[0])
 
 
-def _sampling(settings: Mapping[str, object]) -> dict[str, float]:
-    """Return the base model's sampling settings under Ollama's names."""
-    sampling: dict[str, float] = {
-        "repeat_penalty": 1.0
-    }  # As in transformers and llama.cpp; Ollama assumes 1.1.
-    for key, name in _SAMPLING_KEYS.items():
-        value = settings.get(key)
-        if isinstance(value, int | float) and 0 <= value < 1 << 31:
-            sampling[name] = math.floor(value) if name == "top_k" else float(value)
-    return sampling
+def _parameters(sampling: Sampling) -> dict[str, float]:
+    """Return the settings under Ollama's names. Its defaults and those of llama.cpp are not transformers'."""
+    return {
+        "temperature": sampling.temperature,
+        "top_k": sampling.top_k,
+        "top_p": sampling.filters.get("top_p", 1.0),
+        "min_p": sampling.filters.get("min_p", 0.0),
+        "repeat_penalty": sampling.rules.get("repetition_penalty", 1.0),
+    } | ({"num_predict": sampling.max_new_tokens} if sampling.max_new_tokens else {})
 
 
-def _describe_sampling(writer: gguf.GGUFWriter, sampling: Mapping[str, float]) -> None:
-    for name, add in [
-        ("temperature", writer.add_sampling_temp),
-        ("top_p", writer.add_sampling_top_p),
-        ("min_p", writer.add_sampling_min_p),
-        ("repeat_penalty", writer.add_sampling_penalty_repeat),
-    ]:
-        if name in sampling:
-            add(sampling[name])
-    if "top_k" in sampling:
-        writer.add_sampling_top_k(int(sampling["top_k"]))
+def _describe_sampling(writer: gguf.GGUFWriter, sampling: Sampling) -> None:
+    values = _parameters(sampling)
+    writer.add_sampling_temp(values["temperature"])
+    writer.add_sampling_top_k(sampling.top_k)
+    writer.add_sampling_top_p(values["top_p"])
+    writer.add_sampling_min_p(values["min_p"])
+    writer.add_sampling_penalty_repeat(values["repeat_penalty"])

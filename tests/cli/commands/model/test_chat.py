@@ -161,7 +161,7 @@ def test_ctrl_c_stops_an_answer_and_the_session_goes_on(gossamer, requests, keyb
     ("model", "why"), [(GptSpec(), "byte-level"), (MlpSpec(inputs=4, classes=2), "classifier")]
 )
 def test_built_in_models_cannot_chat(model, why):
-    with pytest.raises(GossamerError, match="cannot chat") as refused:
+    with pytest.raises(GossamerError, match=r"cannot (chat|generate text)") as refused:
         check_model_kind(SimpleNamespace(model=model, is_custom=False))
     assert why in refused.value.why
 

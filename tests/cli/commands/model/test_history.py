@@ -24,6 +24,7 @@ from tests.cli.commands.stored_runs import store_text_run
 from tests.cli.commands.stored_runs import stored_weights as stored_weights
 from tests.cli.commands.stored_runs import trainer as trainer
 from tests.node.result.tuned_runs import SHARED, spec_with
+from tests.training.chat.generating import continuation
 from tests.training.publish import gguf_models
 from tests.training.tiny_models import save_model
 
@@ -120,9 +121,7 @@ def test_sample_continues_a_text_from_disk_from_an_export_and_with_the_base(
 
     save_model(tmp_path / "base", "llama")
     trained = store_text_run(home, tmp_path / "base", FAST, steps=20)
-    expected = trained.task.sample(trained.layout.views(trained.read()), b"file 7", 12, 0).decode(
-        errors="replace"
-    )
+    expected = continuation(trained.spec, trained.task, trained.layout.views(trained.read()), "file 7", 12, 0)
     gossamer("export", "--which", "live", "--out", "tuned")
     assert sample() == sample("--model", "./tuned") == expected
     assert sample("--which", "base") == sample("--model", "./base") != expected
@@ -131,7 +130,5 @@ def test_sample_continues_a_text_from_disk_from_an_export_and_with_the_base(
 
 
 def test_sample_reads_a_built_in_model_from_disk(gossamer, stored_weights, trainer):
-    expected = trainer.task.sample(trainer.layout.views(stored_weights), b"Once", 9, 0.8).decode(
-        errors="replace"
-    )
+    expected = continuation(trainer.spec, trainer.task, trainer.layout.views(stored_weights), "Once", 9, 0.8)
     assert json.loads(gossamer("sample", "Once", "--count", "9", "--json").out)["text"] == expected

@@ -57,6 +57,15 @@ def test_a_short_time_gets_small_steps(gossamer):
     assert spec.step_tokens <= 256
 
 
+def test_a_short_run_holds_out_less_unless_the_user_chooses(gossamer):
+    write_notes(MUCH)
+    sizes = [
+        planned(gossamer, "--lora", "--steps=5", *more)[0].data.held_out_bytes
+        for more in ((), ("--held-out=9%",))
+    ]
+    assert sizes == [16 << 10, 16 << 20]
+
+
 def test_the_plan_says_what_is_trained_and_that_a_base_model_will_not_chat(gossamer):
     write_notes(MUCH)
     rows = shown_rows(gossamer, "--share-data")
