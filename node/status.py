@@ -273,7 +273,7 @@ class RunResult(msgspec.Struct, frozen=True, kw_only=True):
     """What a run has achieved, as figures and as plain sentences. A sentence is empty if there is nothing to say."""
 
     loss_before: float | None
-    """The loss of the run's initial weights on all of this node's held-out data; None if not measured."""
+    """The base model's loss on all of this node's held-out data; None if not measured."""
     loss_after: float | None
     standard_error: float | None
     """Of the difference between the two; None if it is unknown, or too little data is held out."""
@@ -282,6 +282,8 @@ class RunResult(msgspec.Struct, frozen=True, kw_only=True):
     bits_per_byte_after: float | None = None
     pairs: PairsResult | None = None
     chat: ChatResult | None = None
+    last_run: SourceResult | None = None
+    """In a continued run, the change since its own start. The other figures are since the first run's."""
     verdict: Verdict
     """It holds for the held-out data of the first source, and follows the bits per byte where they are known."""
     findings: list[Finding] = []
@@ -290,7 +292,7 @@ class RunResult(msgspec.Struct, frozen=True, kw_only=True):
     sources: list[SourceResult] = []
     """Empty unless the data is a mixture or the run measures forgetting, which adds the general text at the end.
 
-    The figures above are those of the first source.
+    The figures above are those of the first source, together with any text that earlier runs have taught.
     """
     members: list[MemberPart]
     """This node, then the largest other contributors."""

@@ -13,7 +13,7 @@ import typer
 from gossamer.cli.commands.log import WORK_TIMEOUT_S
 from gossamer.cli.common import CommandContext, path_option
 from gossamer.cli.custom_runs import refuse_custom_run
-from gossamer.cli.inputs.data_options import ColumnsOption
+from gossamer.cli.inputs.data_options import ColumnsOption, PairColumnsOption
 from gossamer.cli.inputs.run_ids import StoredRun, check_is_current, find_run
 from gossamer.cli.inputs.weights import (
     DEFAULT_HELP,
@@ -52,6 +52,7 @@ class ScoreOptions:
         Path | None,
         path_option("--pairs", "FILE", help="Table of right and wrong sentences to measure the accuracy on."),
     ] = None
+    pair_columns: PairColumnsOption = None
     columns: ColumnsOption = None
     context: Annotated[
         int | None,
@@ -60,7 +61,8 @@ class ScoreOptions:
             metavar="TOKENS",
             min=8,
             max=1 << 20,
-            help="The most tokens that a model sees at once. Defaults to its own context, up to 8192.",
+            help="The most tokens that a model sees at once. Defaults to the context of the run, also if an export"
+            " is among the models, and otherwise to each model's own, up to 8192.",
         ),
     ] = None
     base: Annotated[
@@ -122,6 +124,8 @@ def evaluate(
 def _check_options(options: ScoreOptions, which: str | None, run: str | None) -> None:
     if not (options.data or options.pairs) and options != ScoreOptions():
         raise typer.BadParameter("name what to score the model on: add --data PATH or --pairs FILE")
+    if options.pair_columns and not options.pairs:
+        raise typer.BadParameter("--pair-columns describes a table of sentence pairs: add --pairs FILE")
     if options.data and len(options.data) > 1:
         raise typer.BadParameter("--data is given more than once: run eval for each, or name their folder")
     if not options.models:
@@ -148,7 +152,8 @@ def _score(
         from gossamer.node.model.scoring import ScoreJob
 
         data = options.data[0] if options.data else None
-        sample = scoring.read_sample(common, data, options.pairs, bytes_max, config)
+        pairs = scoring.read_shown_pairs(common, options.pairs, options.pair_columns) if options.pairs else []
+        sample = scoring.read_sample(common, data, pairs, bytes_max, config)
     job = ScoreJob(sample, config, options.context, scoring.ShownProgress())
     rows: list[ScoreRow] = []
     further = []

@@ -22,14 +22,16 @@ from gossamer.node.daemon.monitoring.activity import ACTIVITY
 from gossamer.node.downloads.hub_data import local_data
 from gossamer.node.downloads.progress import TimeLeft
 from gossamer.node.home.config import NodeConfig
-from gossamer.node.model.named_models import NamedModel, check_has_adapters
+from gossamer.node.model.named_models import NamedModel, check_has_adapters, context_of_exports
 from gossamer.node.model.scoring import ScoreJob
 from gossamer.node.model.weights import ModelKind
 from gossamer.node.planning.data_files import detect_source, locate_data
 from gossamer.node.result.score_table import Scored, ScoreRow, score_rows
 from gossamer.node.runs.past_runs import PastRun
+from gossamer.training.data.evaluation.pair_columns import PairColumns
 from gossamer.training.data.evaluation.pairs import read_pairs
 from gossamer.training.data.evaluation.sample import SAMPLE_BYTES, Sample, sample_documents
+from gossamer.training.data.evaluation.variants import Pair
 from gossamer.training.data.read_report import ReadReport
 from gossamer.training.models.loading.adapter_folder import AdapterFolder
 
@@ -38,18 +40,25 @@ NODE_TIMEOUT_S = 24 * 3600.0
 RUN_FOLDER = "tuned"
 
 
+def read_shown_pairs(common: CommandContext, path: Path, columns: PairColumns | None) -> list[Pair]:
+    """Raises GossamerError."""
+    table = read_pairs(local_data(path), columns)
+    for remark in (table.first_text, *table.remarks):
+        common.hint(f"pairs    {remark}")
+    return table.pairs
+
+
 def read_sample(
-    common: CommandContext, data: Path | None, pairs: Path | None, bytes_max: int | None, config: NodeConfig
+    common: CommandContext, data: Path | None, pairs: list[Pair], bytes_max: int | None, config: NodeConfig
 ) -> Sample:
     """Raises GossamerError."""
-    table, documents, report = pairs and read_pairs(local_data(pairs)), [], ReadReport()
+    documents, report = [], ReadReport()
     if data is not None:
         location = replace(locate_data(data, config), exclude=common.home.data_folder)
         documents = sample_documents(detect_source(location), location, bytes_max or SAMPLE_BYTES, report)
-    for label, remarks in (("data", report.remarks()), ("pairs", table.remarks if table else ())):
-        for remark in remarks:
-            common.hint(f"{label:<9}{remark}")
-    return Sample.of(documents, table.pairs if table else ())
+    for remark in report.remarks():
+        common.hint(f"data     {remark}")
+    return Sample.of(documents, pairs)
 
 
 def score_named(
@@ -60,6 +69,7 @@ def score_named(
     models = [NamedModel.find(name, base) for name in names]
     if base is not None:
         check_has_adapters(models)
+    job = replace(job, context=job.context or context_of_exports(models))
     scored: list[Scored] = []
     for model in models:
         common.doing(f"loading {model.name}")
@@ -76,7 +86,7 @@ def score_stored(
     common.doing("loading the model")
     # A running node touches only its own run's folder.
     with home.lock() if home.lock_holder() is None else contextlib.nullcontext(), home.translate_errors():
-        return _with_names(score_rows(trio.run(job.score_stored, home, run, which)))
+        return _with_names(trio.run(job.score_stored, home, run, which))
 
 
 def score_on_node(common: CommandContext, which: ModelKind | None, job: ScoreJob) -> list[ScoreRow]:
@@ -92,7 +102,12 @@ def score_on_node(common: CommandContext, which: ModelKind | None, job: ScoreJob
 
 
 def _with_names(rows: list[ScoreRow]) -> list[ScoreRow]:
-    return [msgspec.structs.replace(row, model=WEIGHTS_NAMES[row.model]) for row in rows]
+    return [
+        msgspec.structs.replace(
+            row, model=WEIGHTS_NAMES[row.model], last_run=row.last_run and _with_names([row.last_run])[0]
+        )
+        for row in rows
+    ]
 
 
 def print_scores(common: CommandContext, rows: list[ScoreRow], further: list[str]) -> None:

@@ -17,9 +17,13 @@ from gossamer.cli.inputs.data_options import (
 )
 from gossamer.cli.inputs.length_options import LengthOptions
 from gossamer.cli.inputs.new_run_options import (
+    DataLicenseOption,
+    DataSourceOption,
     EpsilonOption,
+    LanguageOption,
     NewRunOptions,
     TrafficOption,
+    card_of,
     checked_learning_rate,
 )
 from gossamer.cli.inputs.run_ids import StoredRun, find_run
@@ -125,6 +129,9 @@ def continue_last(
     ] = None,
     traffic: TrafficOption = None,
     epsilon: EpsilonOption = None,
+    language: LanguageOption = None,
+    data_source: DataSourceOption = None,
+    data_license: DataLicenseOption = None,
     run: StoredRun = None,
     which: Annotated[
         WeightsChoice | None,
@@ -160,6 +167,7 @@ def continue_last(
         remembered_data,
     )
     from gossamer.node.planning.founder import as_continued
+    from gossamer.node.planning.history import with_stated
     from gossamer.node.planning.successor import store_successor
     from gossamer.node.runs.continuations import note_continuation
     from gossamer.node.runs.lineage import training_through
@@ -208,12 +216,13 @@ def continue_last(
             plan = plan_remaining_run(home, past, done, trained, request, config, common.doing)
         else:
             plan = plan_continued_run(home, past, trained, request, config, common.doing)
+    spec = with_stated(plan.spec, card_of(language, data_source, data_license))
     is_successor = remaining and past.spec.is_closed
     with home.lock(), home.translate_errors():
         if is_successor:
-            start = partial(store_successor, home, past, plan.spec)
+            start = partial(store_successor, home, past, spec)
         else:
-            start = partial(continue_run, home, past, plan.spec, home.run_folder(past.id) / CONTINUED_FOLDER)
+            start = partial(continue_run, home, past, spec, home.run_folder(past.id) / CONTINUED_FOLDER)
         spec = as_continued(home, trio.run(partial(start, learning_rate=learning_rate, which=kind)))
         write_run(file, spec)
         if not is_successor:
@@ -242,6 +251,7 @@ def continue_last(
         )
     if len({each.shared_data and each.shared_data.listing for each in (past.spec, spec)}) > 1:
         lines += view.held_out_lines(plan.added)
+    lines += view.unstated_lines(spec)
     if as_before := kept.for_spec(spec).as_flags():
         lines.append(f"options  as before: {as_before}")
     options = [*view.data_flags(spec, data, flags.columns), *flags.for_run(), *consent]

@@ -11,6 +11,8 @@ import typer
 
 from gossamer.cli.common import parse_path
 from gossamer.node.planning.request import DataUsage, Mix
+from gossamer.training.data.evaluation import pair_columns
+from gossamer.training.data.evaluation.pair_columns import PairColumns
 from gossamer.training.data.parsing.columns import COLUMNS_HELP, NO_COLUMNS, Columns
 from gossamer.training.spec.sections import (
     HELD_OUT_SHARE_MAX,
@@ -28,6 +30,24 @@ def parse_columns(text: str | Columns) -> Columns:
 ColumnsOption = Annotated[
     Columns | None,
     typer.Option("--columns", metavar="FIELD=COLUMN,...", help=COLUMNS_HELP, parser=parse_columns),
+]
+
+
+def _parse_pair_columns(text: str | PairColumns) -> PairColumns:
+    try:
+        return text if isinstance(text, PairColumns) else PairColumns.parse(text)
+    except ValueError as error:
+        raise typer.BadParameter(str(error)) from error
+
+
+PairColumnsOption = Annotated[
+    PairColumns | None,
+    typer.Option(
+        pair_columns.OPTION,
+        metavar="right=COLUMN,wrong=COLUMN",
+        help=pair_columns.HELP,
+        parser=_parse_pair_columns,
+    ),
 ]
 
 

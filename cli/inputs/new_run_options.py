@@ -11,7 +11,7 @@ from typing import Annotated, Any, Literal
 import typer
 
 from gossamer.cli.common import parse_path
-from gossamer.cli.inputs.data_options import SHARE_DATA_HELP, DataOptions
+from gossamer.cli.inputs.data_options import SHARE_DATA_HELP, DataOptions, PairColumnsOption
 from gossamer.cli.inputs.durations import time_argument
 from gossamer.cli.inputs.length_options import LengthOptions
 from gossamer.common.units import parse_bytes
@@ -248,6 +248,17 @@ _SIZED_FOR = _option(
 )
 
 
+LanguageOption = Annotated[list[str] | None, _LANGUAGE]
+DataSourceOption = Annotated[str | None, _DATA_SOURCE]
+DataLicenseOption = Annotated[str | None, _DATA_LICENSE]
+
+
+def card_of(languages: list[str] | None, source: str | None, data_license: str | None) -> CardSpec:
+    return CardSpec(
+        languages=tuple(languages or ()), data_source=source or "", data_license=data_license or ""
+    )
+
+
 @dataclass(frozen=True, kw_only=True)
 class NewRunOptions:
     model: Annotated[str | None, _MODEL] = None
@@ -257,10 +268,11 @@ class NewRunOptions:
     share_data: Annotated[bool, _option("--share-data", SHARE_DATA_HELP)] = False
     mix: Annotated[str | None, _MIX] = None
     pairs: Annotated[Path | None, _PAIRS] = None
+    pair_columns: PairColumnsOption = None
     question: Annotated[list[str] | None, _QUESTION] = None
-    language: Annotated[list[str] | None, _LANGUAGE] = None
-    data_source: Annotated[str | None, _DATA_SOURCE] = None
-    data_license: Annotated[str | None, _DATA_LICENSE] = None
+    language: LanguageOption = None
+    data_source: DataSourceOption = None
+    data_license: DataLicenseOption = None
     steward: Annotated[list[str] | None, _STEWARD] = None
     lora: Annotated[bool, _LORA] = False
     rank: Annotated[int | None, _RANK] = None
@@ -294,12 +306,9 @@ class NewRunOptions:
             data=data,
             mix=mix,
             pairs=self.pairs,
+            pair_columns=self.pair_columns,
             questions=tuple(self.question or ()),
-            card=CardSpec(
-                languages=tuple(self.language or ()),
-                data_source=self.data_source or "",
-                data_license=self.data_license or "",
-            ),
+            card=card_of(self.language, self.data_source, self.data_license),
             length=self.length,
             usage=self.usage,
             lora=lora,
@@ -338,6 +347,7 @@ class NewRunOptions:
             ("--epsilon", self.epsilon),
             ("--mix", self.mix),
             ("--pairs", self.pairs),
+            ("--pair-columns", self.pair_columns),
             *(("--question", each) for each in self.question or ()),
             *(("--language", each) for each in self.language or ()),
             ("--data-source", self.data_source),

@@ -11,7 +11,7 @@ WEIGHTS_HELP = (
     "Weights to use: 'merged' (or 'anchor') for the last merge, 'best' for the merge with the lowest held-out loss,"
     " 'live' for this node's current weights."
 )
-MODEL_HELP = f"{WEIGHTS_HELP.removesuffix('.')}, 'base' for the model before the run."
+MODEL_HELP = f"{WEIGHTS_HELP.removesuffix('.')}, 'base' for the model before the first run."
 DEFAULT_HELP = "Defaults to the last merge, unless the best is clearly better."
 WEIGHTS_NAMES = {
     "anchor": "merged weights",

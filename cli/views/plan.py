@@ -306,6 +306,18 @@ def continuation_lines(plan: RunPlan, spec: RunSpec) -> list[str]:
     return lines
 
 
+def unstated_lines(spec: RunSpec) -> list[str]:
+    """Earlier data had a source or a license, which need not be those of the new data."""
+    if not (spec.earlier and spec.earlier.sources) or (
+        spec.card and (spec.card.data_source or spec.card.data_license)
+    ):
+        return []
+    return [
+        "card     keeps the earlier data's source and license; to state them for the new data, add --data-source and"
+        " --data-license"
+    ]
+
+
 def held_out_lines(added: AddedText | None) -> list[str]:
     """Say what becomes of the held-out text of an earlier run that shared other data."""
     if not (added and added.held_out_bytes):

@@ -26,6 +26,8 @@ def score_table(rows: Sequence[ScoreRow]) -> Table:
         table.add_column(title, justify="left" if title in ("model", "change") else "right", overflow="fold")
     for row in rows:
         table.add_row(Text(model_text(row.model)), *(cell(row) for _, cell in columns))
+        if last := row.last_run:
+            table.add_row("  in the last run", *(cell(last) * (title == "change") for title, cell in columns))
     return table
 
 
@@ -42,6 +44,15 @@ def score_notes(rows: Sequence[ScoreRow]) -> Iterator[str]:
         yield f"note     an interval needs at least {DOCUMENTS_MIN} documents, or a few pages of text"
     if first.left_out:
         yield f"note     left out {pluralize(first.left_out, 'conversation')} that a chat template refuses"
+    yield from (note for row in rows for note in _lost_notes(row))
+
+
+def _lost_notes(row: ScoreRow) -> Iterator[str]:
+    loses = f"note     the tokenizer of {model_text(row.model)} loses"
+    if row.lost_bytes:
+        yield f"{loses} {format_bytes(row.lost_bytes)} of the text, which counts with 8 bits per byte"
+    if row.lost_pairs:
+        yield f"{loses} letters in which {pluralize(row.lost_pairs, 'pair')} differ, and those count as wrong"
 
 
 def _bits(row: ScoreRow) -> str:

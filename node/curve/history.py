@@ -18,6 +18,8 @@ POINTS_MAX = 200
 RISE_MIN, RISE_SHARE_MIN = 0.02, 0.01
 """A loss counts as higher only if the difference exceeds both this many nats and this fraction of the minimum."""
 STANDARD_ERRORS = 2.0
+CHOICE_ERRORS = 4.0
+"""The lowest of many points is partly luck, so it takes this much for it to replace the last merge."""
 RISING_POINTS, RISING_STEPS_SHARE = 3, 0.25
 """During a run, a rise must last for this many points, and for this fraction of the steps before the minimum."""
 
@@ -31,11 +33,14 @@ class Measurement(msgspec.Struct, frozen=True):
     blocks: list[float]
     """The mean loss of each of a few equal parts of the sample."""
 
+    def error_against(self, other: Measurement) -> float:
+        """Return the standard error of the difference between the two losses."""
+        differences = [own - theirs for own, theirs in zip(self.blocks, other.blocks, strict=True)]
+        return statistics.stdev(differences) / math.sqrt(len(differences)) if len(differences) > 1 else 0.0
+
     def is_worse_than(self, other: Measurement) -> bool:
         """Return whether this loss is higher than that of ``other`` by more than noise explains."""
-        differences = [own - theirs for own, theirs in zip(self.blocks, other.blocks, strict=True)]
-        error = statistics.stdev(differences) / math.sqrt(len(differences)) if len(differences) > 1 else 0.0
-        margin = max(least_rise(other.point.loss), STANDARD_ERRORS * error)
+        margin = max(least_rise(other.point.loss), STANDARD_ERRORS * self.error_against(other))
         return self.point.loss - other.point.loss > margin
 
 
@@ -59,12 +64,16 @@ class Curve(msgspec.Struct, frozen=True, kw_only=True):
     sample: str = ""
     """The digest of the sample, hex."""
     sample_size: int = 0
+    sample_share: float = 1.0
+    """About what fraction of the held-out data it is."""
     precision: str = ""
     """The dtype of the frozen base model, whose rounding shifts every loss. Empty if there is none or it is unknown."""
     points: list[CurvePoint] = []
     lowest: Measurement | None = None
     """The merge with the lowest loss. It differs from ``best`` only if its weights could not be written."""
     latest: Measurement | None = None
+    final_loss: float | None = None
+    """The loss of the final merge on all held-out data."""
     best: BestMerge | None = None
     worse_points: int = 0
     """How many of the latest points in a row are clearly worse than ``lowest``."""
@@ -93,6 +102,7 @@ class Curve(msgspec.Struct, frozen=True, kw_only=True):
             points=_thinned([*earlier, point], keep=None if lowest is None else lowest.point),
             lowest=lowest,
             latest=measurement,
+            final_loss=None,
             worse_points=self.worse_points + 1 if is_worse else 0,
             spikes=self.spikes.with_point(point, training_loss),
             is_complete=is_final,
@@ -129,10 +139,21 @@ class Curve(msgspec.Struct, frozen=True, kw_only=True):
         return self.is_complete or (self.worse_points >= RISING_POINTS and has_lasted)
 
     def better_merge(self) -> dict[str, CurvePoint] | None:
-        """Return ``{best, latest}`` if the merge on disk is clearly better than the latest measured one."""
-        if self.best is None or not self.worse_points or self.best.point.loss >= self.points[-1].loss:
+        """Return ``{best, latest}`` if the merge on disk is clearly better than the latest measured one.
+
+        The losses on all held-out data decide if both are known, and otherwise those on the sample.
+        """
+        if self.best is None or not self.worse_points or self.lowest is None or self.latest is None:
             return None
-        return {"best": self.best.point, "latest": self.points[-1]}
+        best, last, error = self.best.point.loss, self.points[-1].loss, self.latest.error_against(self.lowest)
+        if self.final_loss is not None and self.best.report.loss_merged is not None:
+            best, last, error = (
+                self.best.report.loss_merged,
+                self.final_loss,
+                error * math.sqrt(self.sample_share),
+            )
+        is_clear = last - best > max(least_rise(best), CHOICE_ERRORS * error)
+        return {"best": self.best.point, "latest": self.points[-1]} if is_clear else None
 
     def summary(self) -> HeldOutCurve | None:
         if not self.points:

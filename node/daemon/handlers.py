@@ -1,13 +1,14 @@
 """Control-socket handlers of a training node. Only evaluations and a raw ``sample`` pause training for long."""
 
 import dataclasses
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from functools import partial
 from pathlib import Path
 from typing import Any
 
 import trio
 from msgspec.structs import replace
+from torch import Tensor
 
 from gossamer.common.background import in_thread
 from gossamer.common.errors import GossamerError
@@ -36,7 +37,7 @@ from gossamer.node.daemon.lobby import Lobby
 from gossamer.node.daemon.model_access import ModelAccess
 from gossamer.node.daemon.monitoring.recorder import HistoryRecorder
 from gossamer.node.daemon.result_recorder import ResultRecorder
-from gossamer.node.daemon.run_model import default_best, read_weights
+from gossamer.node.daemon.run_model import base_weights, default_best, read_weights
 from gossamer.node.downloads.progress import TimeLeft
 from gossamer.node.history.training_record import training_record
 from gossamer.node.mode import Mode
@@ -45,11 +46,10 @@ from gossamer.node.model.export_request import Export
 from gossamer.node.model.requests import CompareBases, MeasureLoss, ScoreSample, WriteExport, evaluation_reply
 from gossamer.node.model.results import with_result
 from gossamer.node.model.rounded_base import choose_base
-from gossamer.node.model.weights import ModelKind
 from gossamer.node.node import Node
 from gossamer.node.peers import stewards
 from gossamer.node.progress.pause import check_pausable, check_trains
-from gossamer.node.result.score_table import Scored, ScoreRow, score_rows
+from gossamer.node.result.score_table import Scored, ScoreRow, rows_of_run, score_rows
 from gossamer.node.runs.trained_precision import rounding_of_base
 from gossamer.node.status import (
     FinishVotes,
@@ -226,14 +226,18 @@ class NodeHandlers(ContactHandlers):
     async def score(self, request: Score) -> list[ScoreRow]:
         command = ScoreSample(await in_thread(Sample.read, Path(request.path)), request.context)
 
-        async def scored(which: ModelKind | None) -> Scored:
-            kind, weights = await read_weights(self._node, which)
-            scores = await self._model.ask(command, Scores, weights.tensors)
+        async def scored(kind: str, weights: Mapping[str, Tensor]) -> Scored:
+            scores = await self._model.ask(command, Scores, weights)
             return Scored(kind, self._model.facts.base_precision or "fp32", scores)
 
-        own = await scored(request.which)
-        base = [] if own.model == "base" else [await scored("base")]
-        return await in_thread(score_rows, [*base, own])
+        which, weights = await read_weights(self._node, request.which)
+        own, start = await scored(which, weights.tensors), None
+        del weights
+        if which == "base":
+            return await in_thread(score_rows, [own])
+        if self._node.spec.starts_after_base:
+            start = await scored("", await self._mode.initial_weights())
+        return await in_thread(rows_of_run, await scored("base", await base_weights(self._node)), start, own)
 
     async def logs(self, _: GetLogs) -> list[LogStatus]:
         return self._mode.describe_logs()

@@ -1,16 +1,19 @@
 """Measures and stores the result of a running node, and adds it to the status."""
 
-from collections.abc import Collection
+from collections.abc import Awaitable, Callable, Collection
+from functools import partial
 
 import structlog
 import trio
 from msgspec.structs import replace
+from torch import Tensor
 
 from gossamer.common.errors import GossamerError
 from gossamer.gossip.stored_file import StoredFile
 from gossamer.node.curve.choice import choice_text
 from gossamer.node.daemon.model_access import ModelAccess
 from gossamer.node.daemon.monitoring.activity import ACTIVITY
+from gossamer.node.daemon.run_model import base_weights
 from gossamer.node.history.run_history import RunHistory
 from gossamer.node.home.config import MeasuredLoss
 from gossamer.node.home.folder import runtime_fix_for
@@ -20,7 +23,7 @@ from gossamer.node.model.requests import AnswerHeldOut, MeasureLoss
 from gossamer.node.model.weights import Weights
 from gossamer.node.node import Node
 from gossamer.node.progress.loss_monitor import merged_problem
-from gossamer.node.result.comparison import compare
+from gossamer.node.result.comparison import compare_in_run
 from gossamer.node.result.examples import EXAMPLES_FILE, Example
 from gossamer.node.result.report import run_result
 from gossamer.node.result.storage import MEASUREMENTS_FILE, Measurements
@@ -105,7 +108,7 @@ class ResultRecorder:
         final, best = weights.hash.hex(), chosen_best_of(mode)
         chosen = best.report.weights_hash if best else final
         if final == self.measurements.final and (
-            self.measurements.has_pair(chosen) or "start" not in self._wanted
+            self.measurements.is_complete(chosen, self._node.spec) or "start" not in self._wanted
         ):
             return
         await self._compare(weights)
@@ -119,23 +122,25 @@ class ResultRecorder:
         await self._write(MEASUREMENTS_FILE, self.measurements)
 
     async def _compare(self, weights: Weights) -> None:
-        if self.measurements.has_pair(weights.hash.hex()):
+        if self.measurements.is_complete(weights.hash.hex(), spec := self._node.spec):
             return
         self.measured = "the trained model"
         after = await self._model.ask(MeasureLoss(None), DocumentLosses, weights.tensors)
-        comparison = compare(await self._initial_losses(), after, self._model.facts.base_precision)
+        start = await self._losses_before(self._node.mode.initial_weights)
+        base = (
+            await self._losses_before(partial(base_weights, self._node)) if spec.starts_after_base else None
+        )
+        comparison = compare_in_run(spec, base, start, after, self._model.facts.base_precision)
         self.measurements = self.measurements.with_comparison(weights.hash.hex(), comparison)
         await self._write(MEASUREMENTS_FILE, self.measurements)
         await self._node.mode.record_loss(weights, after.mean, comparison.before)
 
-    async def _initial_losses(self) -> DocumentLosses | None:
+    async def _losses_before(self, read: Callable[[], Awaitable[dict[str, Tensor]]]) -> DocumentLosses | None:
         if "start" not in self._wanted:
             return None
         self.measured = "the model before training"
         try:
-            return await self._model.ask(
-                MeasureLoss(None), DocumentLosses, await self._node.mode.initial_weights()
-            )
+            return await self._model.ask(MeasureLoss(None), DocumentLosses, await read())
         except GossamerError as error:
             log.warning("cannot measure the initial held-out loss", reason=error.what, fix=error.fix)
             return None
@@ -145,9 +150,7 @@ class ResultRecorder:
         try:
             if not (after := await self._model.ask(AnswerHeldOut(), list[Answered], weights.tensors)):
                 return []
-            before = await self._model.ask(
-                AnswerHeldOut(), list[Answered], await self._node.mode.initial_weights()
-            )
+            before = await self._model.ask(AnswerHeldOut(), list[Answered], await base_weights(self._node))
         except GossamerError as error:
             log.warning("cannot show answers to held-out questions", reason=error.what)
             return []

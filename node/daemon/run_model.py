@@ -1,6 +1,7 @@
 """Reads the weights that a command asks a running node for. All commands have the same default."""
 
 import trio
+from torch import Tensor
 
 from gossamer.node.curve.history import BestMerge
 from gossamer.node.mode import Mode, chosen_best_of
@@ -20,14 +21,15 @@ async def default_best(node: Node[Mode], which: ModelKind | None) -> BestMerge |
     return chosen_best_of(node.mode)
 
 
+async def base_weights(node: Node[Mode]) -> dict[str, Tensor]:
+    """Return none if they are the model's own, which it can rebuild."""
+    return {} if node.spec.starts_after_base else await node.mode.initial_weights()
+
+
 async def read_weights(node: Node[Mode], which: ModelKind | None) -> tuple[ModelKind, Weights]:
     """Return ``which``, or else the weights that an export has. Those of the base model have no hash."""
 
     async def read(kind: ModelKind) -> Weights:
-        return (
-            Weights(await node.mode.initial_weights(), b"")
-            if kind == "base"
-            else await node.mode.weights(kind)
-        )
+        return Weights(await base_weights(node), b"") if kind == "base" else await node.mode.weights(kind)
 
     return await choose_weights(which, await default_best(node, which), read)

@@ -32,7 +32,7 @@ from gossamer.training.data.shards.sources import access_of
 from gossamer.training.data.splits.copies import original_name
 from gossamer.training.data.splits.held_out import HeldOutSize, PassageTable, passages_of, whole_max_of
 from gossamer.training.data.splits.named_splits import is_named_like_prose
-from gossamer.training.data.splits.overlap import trained_texts
+from gossamer.training.data.splits.overlap import typed_texts
 
 _LINE_ID = re.compile(r"^\d+\t(?=[^\t\n]* [^\t\n]*$)", re.MULTILINE)
 _LEIPZIG_TABLE = re.compile(r".*-(words|word_pos_base|co_n|co_s|inv_w|inv_so|sources|meta|import)\.(txt|sql)")
@@ -81,7 +81,7 @@ def _chosen(documents: Iterator[Document], size: HeldOutSize, *, has_records: bo
 
 def _texts(document: Document) -> dict[int, int]:
     if not isinstance(document, Text):
-        return trained_texts(document)
+        return typed_texts(document)
     excerpts = _AFTER_SENTENCE.findall(b"\n" + (data := document.text.encode()))
     if len(data) > 256 * (1 + data.count(b".") + data.count(b"\n")):
         words = np.ndarray(len(data) - 128, "<u8", data, strides=(1,))

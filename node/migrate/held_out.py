@@ -1,6 +1,7 @@
 """Lets a run of version 0.6.0 go on holding out the same text, although today's reader would choose another.
 
 The held-out records are pinned once, in today's form. From then on, the run is read like one whose data has changed.
+The pins of version 0.7.0 only get today's hashes.
 """
 
 from collections import deque
@@ -15,6 +16,7 @@ import numpy as np
 from msgspec import structs
 
 from gossamer.node.migrate.earlier_reader import earlier_pin, is_newly_split
+from gossamer.node.migrate.typed_hashes import with_folded_hashes
 from gossamer.training.data.documents import DataError, Document, Text
 from gossamer.training.data.files.fingerprints import total_size
 from gossamer.training.data.files.notes import read_note, write_note
@@ -48,7 +50,8 @@ class _Changes(msgspec.Struct, frozen=True):
 
 class _PinFormat(msgspec.Struct, frozen=True):
     withheld: frozenset[int] | None = None
-    """Version 0.6.0 had ``unseen`` instead."""
+    """Only in version 0.7.0. Version 0.6.0 had ``unseen`` instead."""
+    withheld_folded: frozenset[int] | None = None
 
 
 def began_earlier(run_folder: Path, spec: RunSpec) -> bool:
@@ -101,8 +104,11 @@ def _pinned(source: Source, location: DataLocation, spec: RunSpec) -> DataLocati
     pin = None
     if (form := read_note(stored, _PinFormat)) is None and location.pins:
         pin = earlier_pin(source, location, is_tokenized=is_tokenized, is_mixed=bool(spec.mixed_sources))
-    elif form and form.withheld is None:
+    elif form and form.withheld_folded is None:
         pin = read_note(stored, HeldOutPin)
+    if pin and form and form.withheld is not None:
+        write_note(stored, with_folded_hashes(pin, form.withheld))
+        pin = None
     if pin:
         changes, pin = _converted(pin, source, location, is_tokenized=is_tokenized)
         write_note(folder / CHANGES, changes)

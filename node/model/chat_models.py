@@ -17,7 +17,7 @@ from gossamer.node.model.answering import (
 )
 from gossamer.node.model.chat_request import Chat, ChatPart, ChatReply
 from gossamer.node.model.choosing import choose_weights
-from gossamer.node.model.last_result import stored_initial_weights, stored_pretrained
+from gossamer.node.model.last_result import stored_base_weights, stored_pretrained
 from gossamer.node.model.named_models import NamedModel, check_has_adapters
 from gossamer.node.model.stored_weights import stored_weights
 from gossamer.node.model.weights import ModelKind
@@ -107,7 +107,7 @@ async def load_last_result(
         if kind != "base":
             return with_weights(tuned.model, layout.views((await stored_weights(stored, layout, kind))[0]))
         return with_weights(
-            tuned.model, await stored_initial_weights(home, run, tuned, layout) if run.spec.start else {}
+            tuned.model, await stored_base_weights(home, run, tuned, layout) if run.spec.start else {}
         )
 
     which, model = await choose_weights(which, stored.chosen_best, load)

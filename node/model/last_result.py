@@ -112,6 +112,15 @@ def has_plain_completions(spec: RunSpec, model: TunedModel | None, setting: bool
     return may_have_completions and (spec.shared_data.plain_completions if spec.shared_data else setting)
 
 
+async def stored_base_weights(
+    home: Home, run: PastRun, task: Task | TunedModel | None, layout: ParameterLayout, peer: str = ""
+) -> dict[str, Tensor]:
+    """Return the weights with which the first run began, as far as they are known. Raises GossamerError."""
+    if task and run.spec.starts_after_base:
+        return untrained_weights(run.spec, task, trained_shapes(task), peer)
+    return await stored_initial_weights(home, run, task, layout, peer)
+
+
 async def stored_initial_weights(
     home: Home, run: PastRun, task: Task | TunedModel | None, layout: ParameterLayout, peer: str = ""
 ) -> dict[str, Tensor]:

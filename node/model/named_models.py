@@ -1,10 +1,12 @@
 """Finds and loads a model that the user names: an export, any other folder, or a model on the hub."""
 
+from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 from typing import Any
 
+import msgspec
 import torch
 import trio
 
@@ -17,6 +19,7 @@ from gossamer.training.models.definition.pretrained_config import PretrainedErro
 from gossamer.training.models.loading.adapter_folder import ADAPTER_CONFIG, ADAPTER_WEIGHTS, AdapterFolder
 from gossamer.training.models.pretrained import Pretrained, check_reachable
 from gossamer.training.models.streaming.loading import FrozenBase, load_frozen
+from gossamer.training.publish.history import history_in
 from gossamer.training.tokens.text_tokens import pretraining_tokens
 
 
@@ -45,6 +48,16 @@ class NamedModel:
         if self.adapters:
             _load_adapters(model, self.adapters)
         return model.eval()
+
+
+def context_of_exports(models: list[NamedModel]) -> int | None:
+    """Return the shortest context with which a run has trained one of ``models``, or None if none is an export."""
+    contexts = []
+    for model in models:
+        with suppress(msgspec.ValidationError):
+            if (history := history_in(model.pretrained)) and history.context:
+                contexts.append(history.context)
+    return min(contexts, default=None)
 
 
 def check_has_adapters(models: list[NamedModel]) -> None:

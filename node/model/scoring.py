@@ -14,11 +14,11 @@ from gossamer.node.downloads.files import FOLDER
 from gossamer.node.home.config import NodeConfig
 from gossamer.node.home.folder import Home
 from gossamer.node.model.choosing import choose_weights
-from gossamer.node.model.last_result import stored_initial_weights, stored_pretrained
+from gossamer.node.model.last_result import stored_base_weights, stored_initial_weights, stored_pretrained
 from gossamer.node.model.named_models import NamedModel
 from gossamer.node.model.stored_weights import stored_weights
 from gossamer.node.model.weights import ModelKind
-from gossamer.node.result.score_table import Scored
+from gossamer.node.result.score_table import Scored, ScoreRow, rows_of_run, score_rows
 from gossamer.node.runs.past_runs import PastRun
 from gossamer.node.runs.stored_run import StoredRun
 from gossamer.node.runs.trained_precision import trained_precision
@@ -39,6 +39,7 @@ from gossamer.training.models.tuning.tuned_model import TunedModel
 from gossamer.training.spec.models import HuggingFaceSpec
 from gossamer.training.tokens.tokenization import ModelEncoder
 
+START = "the start of the last run"
 PASS_ROWS = 32
 """This many sequences share each pass over streamed layers, unless they do not fit."""
 
@@ -65,8 +66,8 @@ class ScoreJob:
             scorer = _scorer(model, TokenPassages(encoder), device, context)
             return self._score(named.name, frozen.dtype, scorer, {})
 
-    async def score_stored(self, home: Home, run: PastRun, which: ModelKind | None) -> list[Scored]:
-        """Score the run's base, and then ``which``. They are named by their kinds."""
+    async def score_stored(self, home: Home, run: PastRun, which: ModelKind | None) -> list[ScoreRow]:
+        """Return the rows of the run's base and of ``which``. They are named by their kinds."""
         stored, peer = await StoredRun.open(home, run), Identity.load(home.identity_file).peer
         with explain_out_of_memory("scoring the model", remedy=SCORING_REMEDY):
             scorer, tuned = await self._load_stored(home, run)
@@ -74,13 +75,18 @@ class ScoreJob:
 
             async def read(kind: ModelKind) -> dict[str, Tensor]:
                 if kind == "base":
-                    return await stored_initial_weights(home, run, tuned, layout, peer)
+                    return await stored_base_weights(home, run, tuned, layout, peer)
                 return layout.views((await stored_weights(stored, layout, kind))[0])
 
             precision = (tuned and tuned.base_precision) or "fp32"
             which, weights = await choose_weights(which, stored.chosen_best, read)
-            base = [] if which == "base" else [self._score("base", precision, scorer, await read("base"))]
-            return [*base, self._score(which, precision, scorer, weights)]
+            score = partial(self._score, precision=precision, scorer=scorer)
+            if which == "base":
+                return score_rows([score(which, weights=weights)])
+            base, start = score("base", weights=await read("base")), None
+            if run.spec.starts_after_base:
+                start = score(START, weights=await stored_initial_weights(home, run, tuned, layout, peer))
+            return rows_of_run(base, start, score(which, weights=weights))
 
     async def _load_stored(self, home: Home, run: PastRun) -> tuple[TextScorer, TunedModel | None]:
         spec, device, run_folder = run.spec, resolve_device(self.config.device), home.run_folder(run.id)

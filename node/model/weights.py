@@ -12,7 +12,7 @@ from gossamer.node.status import MergeReport, RunResult
 WeightsKind = Literal["live", "anchor", "best"]
 """The live weights, or the global weights of the last merge or of the merge with the lowest held-out loss."""
 ModelKind = Literal[WeightsKind, "base"]
-"""``base`` is the model with which the run began."""
+"""``base`` is the model with which the run began or, if it continues others, with which the first did."""
 
 
 @dataclass(frozen=True, slots=True, eq=False)

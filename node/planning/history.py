@@ -34,9 +34,23 @@ def with_history_of(spec: RunSpec, model: Pretrained, card: CardSpec) -> RunSpec
         planned_rate=0.0,
         runs=training.runs,
         members=training.members,
+        sources=training.sources,
         exported=True,
     )
     return measuring_text_of(history.taught_by, replace(spec, earlier=earlier))
+
+
+def with_stated(spec: RunSpec, stated: CardSpec) -> RunSpec:
+    """Add what the founder of a continued run says about its data."""
+    card = spec.card or NO_CARD
+    return with_card(
+        spec,
+        CardSpec(
+            languages=tuple(dict.fromkeys((*card.languages, *stated.languages)))[-LANGUAGES_MAX:],
+            data_source=stated.data_source or card.data_source,
+            data_license=stated.data_license or card.data_license,
+        ),
+    )
 
 
 def with_card(spec: RunSpec, card: CardSpec) -> RunSpec:

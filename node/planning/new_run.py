@@ -73,7 +73,7 @@ def plan_run(request: RunRequest, config: NodeConfig, doing: Doing) -> RunPlan:
 def _plan_job(request: RunRequest, config: NodeConfig, doing: Doing) -> RunPlan:
     if request.epsilon:
         return _plan_private(with_private_length(request), config, doing)
-    pairs = read_run_pairs(request.pairs) if request.pairs else []
+    pairs = read_run_pairs(request.pairs, request.pair_columns) if request.pairs else []
     # A model often is too large to train whole, which the user should learn before any data is downloaded.
     model = inspect_requested_model(request, config) if request.asks_for_all_weights else None
     to_share = DataToShare.of(request.data) if request.share_data else None

@@ -9,6 +9,7 @@ from msgspec.structs import replace
 
 from gossamer.common.errors import UsageError
 from gossamer.node.home.folder import Home
+from gossamer.training.data.evaluation.pair_columns import PairColumns
 from gossamer.training.spec.card import NO_CARD, CardSpec
 from gossamer.training.spec.models import ONE_BYTE_RANK_MAX, GptSpec, HuggingFaceSpec
 from gossamer.training.spec.sections import HELD_OUT_BYTES_MAX, JsonlDataSpec, TextDataSpec
@@ -77,6 +78,7 @@ class RunRequest:
     mix: Mix = Mix()
     pairs: Path | None = None
     """A table of sentence pairs for the result."""
+    pair_columns: PairColumns | None = None
     questions: tuple[str, ...] = ()
     """For the result to answer."""
     card: CardSpec = NO_CARD
@@ -125,6 +127,8 @@ class RunRequest:
             self._check_privacy()
         if self.mix.paths and not (self.model and self.share_data):
             raise UsageError("--mix needs --model and --share-data: all members train on the same mixture")
+        if self.pair_columns and not self.pairs:
+            raise UsageError("--pair-columns describes a table of sentence pairs: add --pairs FILE")
         if self.pairs and self.usage.held_out == 0:
             raise UsageError("--pairs are scored together with the held-out data: leave out --held-out none")
         if self.questions and (self.epsilon or self.usage.held_out == 0):

@@ -99,6 +99,7 @@ def given_options(request: RunRequest) -> dict[str, str]:
         "--mix": [(fixed_path(path), share) for path, share in zip(mix.paths, mix.shares, strict=True)]
         or None,
         "--pairs": request.pairs and (_content(request.pairs) or request.pairs),
+        "--pair-columns": request.pair_columns,
         "--question": list(request.questions) or None,
         "--language": request.card.languages or None,
         "--data-source": request.card.data_source or None,

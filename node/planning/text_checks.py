@@ -1,7 +1,6 @@
 """Compares a sample of the data with the tokenizer and the model, for mistakes that training would not reveal."""
 
 import json
-import unicodedata
 from collections import Counter
 from collections.abc import Iterator
 from dataclasses import dataclass
@@ -15,6 +14,7 @@ from gossamer.training.models.pretrained import TOKENIZER_CONFIG, Pretrained
 from gossamer.training.spec.models import HuggingFaceSpec
 from gossamer.training.spec.pretraining import is_pretraining
 from gossamer.training.spec.run_spec import RunSpec
+from gossamer.training.tokens.lost_text import characters_of, lost_characters
 
 EXCERPTS = 128
 """So many excerpts are tokenized in a fraction of a second."""
@@ -49,7 +49,7 @@ def text_warnings(spec: RunSpec, pretrained: Pretrained, data: DataSummary | Non
         return warnings
     excerpts = list(data.lengths.excerpts(EXCERPTS))
     ids = [each.ids for each in tokenizer.encode_batch(excerpts, add_special_tokens=False)]
-    warnings += _lost_text(excerpts, tokenizer.decode_batch(ids, skip_special_tokens=False))
+    warnings += _lost_text(excerpts, lost_characters(tokenizer, excerpts, ids))
     if data.is_plain_text:
         warnings += [*_foreign_markers(excerpts, tokenizer), *_escaped_line_breaks(data)]
     if is_pretraining(spec):
@@ -58,14 +58,8 @@ def text_warnings(spec: RunSpec, pretrained: Pretrained, data: DataSummary | Non
     return warnings
 
 
-def _characters(texts: list[str]) -> Counter[str]:
-    """Tokenizers may normalize text and change its spaces, which loses nothing."""
-    return Counter(unicodedata.normalize("NFKC", "".join(texts)).replace(" ", ""))
-
-
-def _lost_text(excerpts: list[str], decoded: list[str]) -> Iterator[PlanWarning]:
-    original = _characters(excerpts)
-    lost = original - _characters(decoded)
+def _lost_text(excerpts: list[str], losses: list[Counter[str]]) -> Iterator[PlanWarning]:
+    original, lost = characters_of("".join(excerpts)), sum(losses, Counter[str]())
     share = lost.total() / max(1, original.total())
     shown = ", ".join(repr(character) for character, _ in lost.most_common(CHARACTERS_SHOWN))
     what = f"the tokenizer loses {share:.1%} of the characters in a sample, such as {shown}"

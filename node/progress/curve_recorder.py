@@ -145,17 +145,23 @@ class CurveRecorder:
                 await self._add(await self._merges_out.receive(), is_final=False)
 
     async def finish(self, merge: AdoptedMerge) -> None:
-        """Measure the final merge. If an earlier one is better, also measure that on all of the held-out data."""
+        """Measure the final merge. If an earlier one seems better, also measure that on all of the held-out data."""
         if not self._evaluator:
             return
         await self._add(merge, is_final=True)
-        if self.curve.better_merge() and "merged" in self._evaluator.measures:
-            try:
-                best, weights = await self.best_weights()
-            except GossamerError as error:
-                self._report_problem(f"{error.what}: {error.why}")
-            else:
-                await self.record_loss(best.report.weights_hash, await self._evaluator.loss(weights))
+        await self._check_best()
+
+    async def _check_best(self) -> None:
+        """The sample has chosen the best merge, so only further data can show that this was no luck."""
+        evaluator, curve = self._evaluator, self.curve
+        if not (evaluator and "merged" in evaluator.measures and curve.is_complete and curve.worse_points):
+            return
+        try:
+            best, weights = await self.best_weights()
+        except GossamerError as error:
+            self._report_problem(f"{error.what}: {error.why}")
+        else:
+            await self.record_loss(best.report.weights_hash, await evaluator.loss(weights))
 
     @property
     def can_measure(self) -> bool:
@@ -212,8 +218,9 @@ class CurveRecorder:
             curve, self.one_sided = self.curve.with_earlier_lowest(measured), range(0)
             assert curve.lowest is not None
             await self._save_with_best(curve, replace(other, point=curve.lowest.point), weights)
-            self.measured.notify()
-            return True
+        await self._check_best()
+        self.measured.notify()
+        return True
 
     async def record_loss(self, weights_hash: str, loss: float) -> None:
         """Store a loss on all of the held-out data, if it belongs to the weights of the best merge."""
@@ -259,6 +266,8 @@ class CurveRecorder:
             if starts_over or rollback_height != earlier.spikes.rollback_height:
                 earlier = replace(earlier, spikes=earlier.spikes.restarted(rollback_height))
             curve = earlier.with_point(measurement, training_loss=training_loss, is_final=is_final)
+            if is_final and math.isfinite(report.loss_merged or math.nan):
+                curve = replace(curve, final_loss=report.loss_merged)
             if starts_over or curve.best is None or measurement.point.loss < curve.best.point.loss:
                 await self._save_with_best(curve, BestMerge(measurement.point, report, tokens), weights)
             else:
@@ -277,12 +286,13 @@ class CurveRecorder:
         new = Curve(
             sample=sample.digest.hex(),
             sample_size=sample.size,
+            sample_share=sample.share,
             precision=precision,
             stopped_early=old.stopped_early,
             stopped_on_request=old.stopped_on_request,
         )
         if old.sample == new.sample and old.precision in ("", precision):
-            self.curve = replace(old, precision=precision)
+            self.curve = replace(old, precision=precision, sample_share=sample.share)
             return
         if old.points:
             changed = "the base model's precision" if old.sample == new.sample else "the held-out data"

@@ -18,6 +18,7 @@ from gossamer.node.status import Verdict
 if TYPE_CHECKING:
     from gossamer.training.inner.document_losses import ChatScores, DocumentLosses
     from gossamer.training.inner.scoring.scorer import Scores
+    from gossamer.training.spec.run_spec import RunSpec
 
 DOCUMENTS_MIN = 5
 """With fewer documents, the standard error is itself too uncertain for a verdict."""
@@ -51,6 +52,15 @@ class Comparison(msgspec.Struct, frozen=True, kw_only=True):
     """The same in bits per byte, whose ``targets`` are bytes. Where it is known, it decides the verdict."""
     pairs: PairComparison | None = None
     chat: ChatComparison | None = None
+    whole: Comparison | None = None
+    """For the first source and the earlier text together, if text has been added to an earlier run's."""
+    from_base: Comparison | None = None
+    """The same with the base model in place of the initial weights, if these are an earlier run's result."""
+
+    @property
+    def leading(self) -> Comparison:
+        """The figures on all of the run's own held-out data."""
+        return self.whole or self
 
     @property
     def change(self) -> float | None:
@@ -109,6 +119,23 @@ class ChatComparison(msgspec.Struct, frozen=True, kw_only=True):
         losses = self.former_answers
         has_drifted = losses.has_diverged or (losses.change or 0.0) - (losses.margin or 0.0) > CHAT_DRIFT_MAX
         return has_drifted or self.ended_after < CHAT_ENDED_MIN * self.ended_before - math.sqrt(self.asked)
+
+
+def compare_in_run(
+    spec: RunSpec,
+    base: DocumentLosses | None,
+    start: DocumentLosses | None,
+    after: DocumentLosses,
+    precision: str,
+) -> Comparison:
+    """``base`` is None unless it differs from the ``start`` of the run."""
+
+    def against(before: DocumentLosses | None) -> Comparison:
+        places = spec.earlier_sources if after.mixed else []
+        whole = compare(before and before.joined(places), after.joined(places), precision) if places else None
+        return replace(compare(before, after, precision), whole=whole)
+
+    return replace(against(start), from_base=against(base) if base else None)
 
 
 def compare(before: DocumentLosses | None, after: DocumentLosses, precision: str = "") -> Comparison:

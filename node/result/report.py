@@ -4,6 +4,7 @@ from gossamer.common.formatting import format_bytes, pluralize, rough_duration
 from gossamer.node.data_text import forgetting_remedy, share_text
 from gossamer.node.history.run_history import MEMBERS_LISTED_MAX, RunHistory
 from gossamer.node.result.comparison import ChatComparison, Comparison
+from gossamer.node.result.pair_comparison import PairComparison
 from gossamer.node.status import ChatResult, Finding, MemberPart, PairsResult, RunResult, SourceResult
 from gossamer.training.privacy.spent import epsilon_text
 from gossamer.training.spec.models import HuggingFaceSpec, MlpSpec
@@ -14,6 +15,8 @@ NEW_TEXT, NEW_DATA, TAUGHT_TEXT = "the new text", "the new data", "the text taug
 GENERAL_TEXT = "general text"
 PAIRS = "the sentence pairs"
 MAYBE_TRAINED = "the held-out data may have been trained under the rules of an earlier version"
+AGAINST_BASE = "over all runs since the base model"
+ONLY_LAST_RUN = "in the last run alone (to compare with the base model: gossamer eval)"
 VERDICTS = {"improved": "the model improved", "worse": "the model got worse", "unclear": "no clear change"}
 
 
@@ -33,18 +36,22 @@ def run_result(
             count * history.timed_s / history.timed_tokens for count in (own_tokens, tokens)
         )
     about = "at least" if any(member.tokens is None for member in members) else "about"
-    sources, pairs, bits = _sources(spec, losses), _pairs(spec, losses), losses.bits or Comparison()
+    last_run, compared = _last_run(spec, losses), losses.from_base or losses
+    losses = compared.leading
+    sources, pairs, bits = _sources(spec, compared), _pairs(spec, compared), losses.bits or Comparison()
     findings = [
         ("score", _bits_text(bits)),
-        ("pairs", _pairs_text(spec, losses, own)),
-        ("chat", _chat_text(losses.chat)),
+        ("pairs", _pairs_text(spec, compared, own)),
+        ("chat", _chat_text(compared.chat)),
+        ("last run", last_run.text if last_run else ""),
         ("loss", _loss_text(losses, unit)),
         *(("source", each.text) for each in sources),
         ("scope", _scope_text(spec, losses)),
     ]
-    verdict_text = _verdict_text(losses, _held_out_name(spec, own), own) + _elsewhere(
-        sources, pairs, losses.chat
-    )
+    verdict_text = _verdict_text(losses, _held_out_name(spec, own), own)
+    verdict_text += _elsewhere(sources, pairs, compared.chat)
+    if spec.starts_after_base and losses.before is not None:
+        verdict_text = f"{AGAINST_BASE if last_run else ONLY_LAST_RUN}, {verdict_text}"
     return RunResult(
         sources=sources,
         loss_before=losses.before,
@@ -53,7 +60,8 @@ def run_result(
         bits_per_byte_before=bits.before,
         bits_per_byte_after=bits.after,
         pairs=pairs,
-        chat=_chat(losses.chat) if losses.chat else None,
+        chat=_chat(compared.chat) if compared.chat else None,
+        last_run=last_run,
         verdict=losses.verdict,
         findings=[Finding(label, text) for label, text in findings if text],
         also_trained=losses.also_trained,
@@ -70,7 +78,7 @@ def run_result(
         f" number of {'record' if spec.privacy else unit}s; its own part took about {rough_duration(trained_s)}"
         if alone_s and trained_s
         else "",
-        forgetting_text=_forgetting_text(spec, losses),
+        forgetting_text=_forgetting_text(spec, compared),
         privacy_text=_privacy_text(spec, members, history, own),
     )
 
@@ -86,6 +94,34 @@ def _privacy_text(spec: RunSpec, members: list[MemberPart], history: RunHistory,
     return f"epsilon spent, of at most {spec.privacy.epsilon:g}: {spent}"
 
 
+def _last_run(spec: RunSpec, losses: Comparison) -> SourceResult | None:
+    """Return the change since the start of a continued run, if the result leads with that since the base model."""
+    if losses.from_base is None:
+        return None
+    own, pairs = losses.leading, losses.pairs
+    figure, lead = ("bits per byte", own.bits) if own.bits else ("the loss", own)
+    texts = [VERDICTS.get(own.verdict, "no verdict")]
+    if lead.change is not None:
+        margin = "" if lead.margin is None else f" +/- {lead.margin:.4f}"
+        texts.append(f"{figure} changed by {lead.change:+.4f}{margin}, from {lead.before:.4f}")
+    if pairs and pairs.change is not None:
+        texts.append(f"{PAIRS} had {_points(pairs)}, from {pairs.before:.1%}")
+    return _source_result(spec.name, 1.0, own, f"in this run alone, {'; '.join(texts)}")
+
+
+def _source_result(label: str, share: float, losses: Comparison, text: str) -> SourceResult:
+    return SourceResult(
+        label=label,
+        share=share,
+        loss_before=losses.before,
+        loss_after=losses.after,
+        bits_per_byte_before=losses.bits.before if losses.bits else None,
+        bits_per_byte_after=losses.bits.after if losses.bits else None,
+        verdict=losses.verdict,
+        text=text,
+    )
+
+
 def _sources(spec: RunSpec, losses: Comparison) -> list[SourceResult]:
     if not losses.mixed:
         return []
@@ -97,15 +133,11 @@ def _sources(spec: RunSpec, losses: Comparison) -> list[SourceResult]:
     if spec.measures_general_text:
         sources.append((GENERAL_TEXT, 0.0, "a model-written English sample"))
     return [
-        SourceResult(
-            label=label,
-            share=share,
-            loss_before=each.before,
-            loss_after=each.after,
-            bits_per_byte_before=each.bits.before if each.bits else None,
-            bits_per_byte_after=each.bits.after if each.bits else None,
-            verdict=each.verdict,
-            text=f"{label} ({detail}): {_source_figures(each)}; {VERDICTS.get(each.verdict, 'no verdict')}",
+        _source_result(
+            label,
+            share,
+            each,
+            f"{label} ({detail}): {_source_figures(each)}; {VERDICTS.get(each.verdict, 'no verdict')}",
         )
         for (label, share, detail), each in zip(sources, [losses, *losses.mixed], strict=True)
     ]
@@ -148,13 +180,16 @@ def _pairs_text(spec: RunSpec, losses: Comparison, own: str) -> str:
     low, high = pairs.interval
     text = f"{pairs.after:.1%} right after ({100 * low:.1f} to {100 * high:.1f})"
     if pairs.change is not None and pairs.margin is not None:
-        change = f"a change of {100 * pairs.change:+.1f} +/- {100 * pairs.margin:.1f} points"
-        text = f"{pairs.before:.1%} right before, {text.replace(' right', '')}, {change}"
+        text = f"{pairs.before:.1%} right before, {text.replace(' right', '')}, {_points(pairs)}"
     seen = spec.pairs.seen if spec.pairs else 0
     memorized = f"; the right sentence of at least {seen:,} was trained, and may just be memorized" * bool(
         seen
     )
     return f"{text}, on {pluralize(pairs.count, 'sentence pair')} that the founder chose{memorized}"
+
+
+def _points(pairs: PairComparison) -> str:
+    return f"a change of {100 * (pairs.change or 0):+.1f} +/- {100 * (pairs.margin or 0):.1f} points"
 
 
 def _chat(chat: ChatComparison) -> ChatResult:
@@ -180,6 +215,8 @@ def _chat_text(chat: ChatComparison | None) -> str:
 def _held_out_name(spec: RunSpec, own: str) -> str:
     """Say on which data the verdict holds."""
     kind, shared = "examples" if isinstance(spec.model, MlpSpec) else "text", spec.shared_data
+    if spec.earlier_sources:
+        return f"held-out {kind} from the new and the earlier text"
     if shared and (name := shared.name or shared.label):
         return f"held-out {kind} from {name}"
     return f"held-out {kind} from {'the run' if shared else own}'s data"

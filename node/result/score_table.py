@@ -30,6 +30,10 @@ class ScoreRow(msgspec.Struct, frozen=True, kw_only=True):
     tokens: int
     left_out: int
     """The documents that some model's chat template refuses. They count for no model."""
+    lost_bytes: int = 0
+    """What this model's tokenizer loses of the text. Each such byte costs 8 bits."""
+    lost_pairs: int = 0
+    """The pairs of whose difference it loses a part. They count as wrong."""
     bits_per_byte: float | None
     """None without text, or if it is not finite."""
     bits_per_byte_change: float | None
@@ -41,6 +45,14 @@ class ScoreRow(msgspec.Struct, frozen=True, kw_only=True):
     accuracy_change: float | None = None
     accuracy_margin: float | None = None
     accuracy_verdict: Verdict | None = None
+    last_run: ScoreRow | None = None
+    """For the model of a continued run, the same row with the changes since the start of that run."""
+
+
+def rows_of_run(base: Scored, start: Scored | None, model: Scored) -> list[ScoreRow]:
+    """``start`` is None unless it differs from ``base``."""
+    first, second = score_rows([base, model])
+    return [first, msgspec.structs.replace(second, last_run=score_rows([start, model])[1] if start else None)]
 
 
 def score_rows(models: Sequence[Scored]) -> list[ScoreRow]:
@@ -68,6 +80,8 @@ def _row(scored: Scored, first: Scores | None, left_out: int) -> ScoreRow:
         bytes=bits.targets,
         tokens=scores.tokens,
         left_out=left_out,
+        lost_bytes=scores.lost_bytes,
+        lost_pairs=scores.lost_pairs,
         bits_per_byte=bits.after,
         bits_per_byte_change=bits.change,
         bits_per_byte_margin=bits.margin,

@@ -8,6 +8,7 @@ from msgspec.structs import replace
 from gossamer.gossip.disk import Disk
 from gossamer.gossip.stored_file import HASHED_JSON, StoredFile
 from gossamer.node.result.comparison import Comparison
+from gossamer.training.spec.run_spec import RunSpec
 
 COMPARISONS_MAX = 16
 
@@ -21,11 +22,17 @@ class Measurements(msgspec.Struct, frozen=True, kw_only=True):
     def has_pair(self, weights: str) -> bool:
         return weights in self.comparisons and self.comparisons[weights].before is not None
 
+    def is_complete(self, weights: str, spec: RunSpec) -> bool:
+        """Return whether ``weights`` have been compared with the run's start and with its base model."""
+        return self.has_pair(weights) and bool(
+            self.comparisons[weights].from_base or not spec.starts_after_base
+        )
+
     def with_comparison(self, weights: str, comparison: Comparison) -> Measurements:
-        """A complete pair is never replaced, so that a result stays the same if the data changes afterwards."""
-        if self.has_pair(weights):
+        """A complete one is never replaced, so that a result stays the same if the data changes afterwards."""
+        if self.has_pair(weights) and (self.comparisons[weights].from_base or not comparison.from_base):
             return self
-        entries = [*self.comparisons.items(), (weights, comparison)]
+        entries = [*(self.comparisons | {weights: comparison}).items()]
         return replace(self, comparisons=dict(entries[-COMPARISONS_MAX:]))
 
     def of(self, weights: str, before: float | None, after: float | None) -> Comparison:

@@ -6,7 +6,7 @@ derived from the runs that are still in the home.
 
 import math
 
-from msgspec import UNSET
+from msgspec import UNSET, UnsetType
 from msgspec.structs import replace
 
 from gossamer.gossip.presence.names import shown_id
@@ -22,13 +22,15 @@ from gossamer.training.publish.model_card import TrainingRecord
 from gossamer.training.spec.card import NO_CARD
 from gossamer.training.spec.earlier import (
     DATA_CHARS_MAX,
+    SOURCES_MAX,
     EarlierMember,
     EarlierRun,
+    EarlierSource,
     EarlierSpec,
     PrivateRun,
     distinct_runs,
 )
-from gossamer.training.spec.models import MlpSpec
+from gossamer.training.spec.models import HuggingFaceSpec, MlpSpec
 from gossamer.training.spec.pretraining import is_pretraining
 from gossamer.training.spec.run_spec import RunSpec, run_id
 from gossamer.training.spec.sections import CONTINUED_RUNS_MAX, with_learning_rate
@@ -125,8 +127,15 @@ async def training_through(
         runs=(*before.runs, _summary(spec, tokens))[-CONTINUED_RUNS_MAX:],
         members=summed([*before.members, *members]),
         private_runs=private_runs_through(spec, before) or UNSET,
+        sources=_sources_through(spec, before),
         conversations=(await read_trained_data(run.disk)).has_conversations or before.conversations,
     )
+
+
+def _sources_through(spec: RunSpec, before: EarlierSpec) -> tuple[EarlierSource, ...] | UnsetType:
+    card = spec.card or NO_CARD
+    sources = dict.fromkeys([*(before.sources or ()), EarlierSource(card.data_source, card.data_license)])
+    return tuple(each for each in sources if each.source or each.license)[-SOURCES_MAX:] or UNSET
 
 
 def _members(run: StoredRun, is_best: bool) -> list[EarlierMember]:
@@ -159,6 +168,7 @@ def exported_history(spec: RunSpec, record: TrainingRecord) -> History:
         NO_TRAINING,
         tokens=before.tokens + tokens,
         runs=(*before.runs, _summary(spec, tokens))[-CONTINUED_RUNS_MAX:],
+        sources=_sources_through(spec, before),
         members=tuple(replace(member, peer=shown_id(member.peer)) for member in members),
     )
     return History(
@@ -166,6 +176,7 @@ def exported_history(spec: RunSpec, record: TrainingRecord) -> History:
         unit="records" if spec.privacy else "tokens",
         languages=(spec.card or NO_CARD).languages,
         taught_by=run_id(spec).hex() if is_pretraining(spec) else spec.measured_run,
+        context=spec.model.context if isinstance(spec.model, HuggingFaceSpec) else UNSET,
     )
 
 

@@ -13,8 +13,11 @@ from gossamer.node.home.folder import Home
 from gossamer.node.runs.pair_files import intact_pairs_file, keep_pairs
 from gossamer.training.data.documents import DataError
 from gossamer.training.data.evaluation.occurrences import occurring
-from gossamer.training.data.evaluation.pairs import Pair, pairs_to_bytes, read_pairs, stored_pairs
+from gossamer.training.data.evaluation.pair_columns import PairColumns
+from gossamer.training.data.evaluation.pairs import pairs_to_bytes, read_pairs, stored_pairs
 from gossamer.training.data.evaluation.sample import training_documents
+from gossamer.training.data.evaluation.variants import Pair
+from gossamer.training.data.folding import on_one_line
 from gossamer.training.data.loading.location import DataLocation, MixedSource
 from gossamer.training.data.read_report import printable_name
 from gossamer.training.spec.run_spec import RunSpec
@@ -28,9 +31,9 @@ from gossamer.training.spec.sections import (
 log = structlog.get_logger()
 
 
-def read_run_pairs(path: Path) -> list[Pair]:
+def read_run_pairs(path: Path, columns: PairColumns | None) -> list[Pair]:
     """Raises GossamerError."""
-    pairs, remarks = read_pairs(local_data(path))
+    pairs, remarks = table = read_pairs(local_data(path), columns)
     if len(pairs) > RUN_PAIRS_MAX or len(pairs_to_bytes(pairs)) > RUN_PAIRS_BYTES_MAX:
         raise DataError(
             f"{printable_name(path)} is too large for a run",
@@ -38,6 +41,7 @@ def read_run_pairs(path: Path) -> list[Pair]:
             " in all are allowed",
             fix="keep a part of the table, and score all of it afterwards: gossamer eval --pairs FILE",
         )
+    log.info(table.first_text, brief=True)
     for remark in remarks:
         log.warning("in the sentence pairs", note=remark)
     return pairs
@@ -72,7 +76,8 @@ def _seen(spec: RunSpec, pairs: list[Pair], data: DataLocation) -> int:
         if share and (location.remote or (location.path and location.path.exists()))
     )
     found = occurring(set(chain.from_iterable(pairs)), documents)
-    if 2 * sum(found.issuperset(pair) for pair in pairs) > len(pairs):
+    distinct = [pair for pair in pairs if on_one_line(pair[0]) != on_one_line(pair[1])]
+    if 2 * sum(found.issuperset(pair) for pair in distinct) > len(pairs):
         raise DataError(
             "the training data holds the table of sentence pairs",
             why="both sentences of most pairs are in it, and pairs that are trained measure nothing",

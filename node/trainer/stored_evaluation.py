@@ -13,12 +13,12 @@ from gossamer.node.downloads.files import FOLDER
 from gossamer.node.home.config import NodeConfig
 from gossamer.node.home.folder import Home
 from gossamer.node.model.choosing import choose_trained
-from gossamer.node.model.last_result import stored_initial_weights, stored_pretrained
+from gossamer.node.model.last_result import stored_base_weights, stored_initial_weights, stored_pretrained
 from gossamer.node.model.requests import evaluation_reply
 from gossamer.node.model.service import facts_of
 from gossamer.node.model.stored_weights import stored_weights
 from gossamer.node.model.weights import ModelKind
-from gossamer.node.result.comparison import compare
+from gossamer.node.result.comparison import compare_in_run
 from gossamer.node.result.storage import MEASUREMENTS_FILE
 from gossamer.node.runs.past_runs import PastRun
 from gossamer.node.runs.stored_run import StoredRun
@@ -45,7 +45,7 @@ async def evaluate_stored(
     facts, layout = facts_of(scorer.task), ParameterLayout.of(scorer.task.model, run.spec.exchange.fragments)
     measure = partial(scorer.losses, bytes_max=bytes_max) if bytes_max else scorer.with_scores
     if which == "base":
-        losses = measure(await stored_initial_weights(home, run, scorer.task, layout, peer))
+        losses = measure(await stored_base_weights(home, run, scorer.task, layout, peer))
         return evaluation_reply(losses, facts, bytes_max, which)
     which, (values, provenance) = await choose_trained(
         which, stored.chosen_best, partial(stored_weights, stored, layout)
@@ -55,11 +55,13 @@ async def evaluate_stored(
         (provenance.state or model_hash(run.spec, values)).hex(),
     )
     measurements, is_whole = stored.measurements, which != "live" and bytes_max is None
-    if is_whole and not (measurements.has_pair(weights) or run.spec.is_closed):
-        before = None
+    if is_whole and not (measurements.is_complete(weights, run.spec) or run.spec.is_closed):
+        base = start = None
         if "start" in config.measure:
-            before = measure(await stored_initial_weights(home, run, scorer.task, layout, peer))
-        comparison = compare(before, losses, facts.base_precision)
+            start = measure(await stored_initial_weights(home, run, scorer.task, layout, peer))
+        if start and run.spec.starts_after_base:
+            base = measure(await stored_base_weights(home, run, scorer.task, layout, peer))
+        comparison = compare_in_run(run.spec, base, start, losses, facts.base_precision)
         with suppress(OSError):  # A full disk should not withhold the loss.
             await MEASUREMENTS_FILE.write(stored.disk, measurements.with_comparison(weights, comparison))
     return evaluation_reply(losses, facts, bytes_max, which, provenance.behind)

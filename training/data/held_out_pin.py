@@ -46,7 +46,7 @@ class HeldOutPin(msgspec.Struct, frozen=True):
     conversations: list[Conversation]
     completions: list[Completion]
     overlap: Overlap = NO_OVERLAP
-    withheld: frozenset[int] = frozenset()
+    withheld: frozenset[int] = msgspec.field(default=frozenset(), name="withheld_folded")
     """The hashes of the held-out texts that must not be trained, in whatever document they are."""
 
     @classmethod

@@ -1,15 +1,16 @@
 """The held-out loss of each document, from which the noise of a comparison between two models is estimated."""
 
 import math
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import closing
 from functools import cached_property, partial
 
 import msgspec
+import numpy as np
 import structlog
 import torch
 from blake3 import blake3
-from msgspec.structs import replace
+from msgspec.structs import astuple, replace
 from torch import Tensor
 
 from gossamer.common.errors import GossamerError
@@ -62,6 +63,26 @@ class DocumentLosses(msgspec.Struct, frozen=True):
     def bits_per_byte(self) -> float | None:
         scores = self.scores
         return sum(scores.bits) / sum(scores.sizes) if scores and any(scores.sizes) else None
+
+    def joined(self, places: Sequence[int]) -> DocumentLosses:
+        """Return the losses and scores of the first source and of those at ``places`` in ``mixed``, as one."""
+        parts = [self, *(self.mixed[at] for at in places)]
+        scored, targets = [each.scores for each in parts if each.scores], [sum(each.counts) for each in parts]
+        trained, copies = (
+            float(np.average(values, weights=targets)) if any(targets) else values[0]
+            for values in zip(*(astuple(each.overlap) for each in parts), strict=True)
+        )
+        return DocumentLosses(
+            [loss for each in parts for loss in each.sums],
+            [count for each in parts for count in each.counts],
+            Overlap(trained, copies),
+            scores=self.scores
+            and replace(
+                self.scores,
+                bits=[bits for each in scored for bits in each.bits],
+                sizes=[size for each in scored for size in each.sizes],
+            ),
+        )
 
 
 class BaseLosses(msgspec.Struct, frozen=True):
@@ -160,9 +181,10 @@ class HeldOutScorer:
         if key not in self._known:
             remedy = "set measure = [] in config.toml; then resume from the last checkpoint: gossamer run"
             with explain_out_of_memory("measuring the held-out loss", remedy=remedy):
-                losses = measure()
-            self._known = dict([*self._known.items(), (key, losses)][-REMEMBERED_MAX:])
-        return self._known[key]
+                self._known[key] = measure()
+        losses = self._known.pop(key)  # Those in use, such as the base model's, are forgotten last.
+        self._known = dict([*self._known.items(), (key, losses)][-REMEMBERED_MAX:])
+        return losses
 
     def _add_scores(self, weights: Mapping[str, Tensor]) -> DocumentLosses:
         task, losses = self.task, self.losses(weights)

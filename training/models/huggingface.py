@@ -226,6 +226,9 @@ def open_tokenizer(text: str, vocabulary: int | None) -> Any:
         raise unusable("the tokenizer", str(error)) from error
     tokenizer.no_truncation()
     tokenizer.no_padding()
+    for sampling in ("dropout", "alpha"):  # These would divide a text at random.
+        if getattr(tokenizer.model, sampling, None):
+            setattr(tokenizer.model, sampling, None)
     return tokenizer
 
 

@@ -4,10 +4,10 @@ It is kept in the tokenizer's config, like the private runs, and holds only what
 """
 
 import json
-from typing import Literal
+from typing import Annotated, Literal
 
 import msgspec
-from msgspec import UNSET, UnsetType
+from msgspec import UNSET, Meta, UnsetType
 
 from gossamer.training.models.definition.pretrained_config import as_json
 from gossamer.training.models.pretrained import TOKENIZER_CONFIG, Pretrained
@@ -25,6 +25,8 @@ class History(msgspec.Struct, frozen=True, kw_only=True):
     languages: Languages = ()
     taught_by: RunId | UnsetType = UNSET
     """The latest run on plain text."""
+    context: Annotated[int, Meta(ge=1, le=1 << 24)] | UnsetType = UNSET
+    """That of the last run, at which ``gossamer eval`` scores the export."""
 
 
 def history_in(pretrained: Pretrained) -> History | None:

@@ -16,7 +16,13 @@ from gossamer.common.coverage import apart_text, epochs_text
 from gossamer.common.formatting import pluralize
 from gossamer.training.privacy.spent import epsilon_text
 from gossamer.training.spec.card import NO_CARD, CardSpec
-from gossamer.training.spec.earlier import EarlierMember, EarlierSpec, PrivateRun, total_epsilon
+from gossamer.training.spec.earlier import (
+    EarlierMember,
+    EarlierSource,
+    EarlierSpec,
+    PrivateRun,
+    total_epsilon,
+)
 from gossamer.training.spec.models import HuggingFaceSpec
 from gossamer.training.spec.privacy import DELTA_MAX
 from gossamer.training.spec.shared_data import SharedDataSpec
@@ -24,6 +30,7 @@ from gossamer.training.spec.shared_data import SharedDataSpec
 TAG = "gossamer"
 CHART = "loss_curves.png"
 CURVE_ROWS_MAX = 12
+UNSTATED = "not stated"
 
 _SPECIAL = re.compile(r"([\\`*_{}\[\]<>#|~&$@]|:(?! ))")
 """Characters that are special in Markdown or HTML. A colon starts a link or an emoji only if no space follows."""
@@ -297,13 +304,7 @@ def _facts(card: ModelCard, model: HuggingFaceSpec, base: BaseModel) -> Iterator
             yield "Trained embeddings", f"{len(rows):,} frequent tokens"
     yield "Run", f"{_escaped(card.run)}, {_escaped(card.run_id)}"
     yield "Data of all members" if card.shared else "Data of the exporting member", _escaped(card.data)
-    for name, text in (("Source", card.about.data_source), ("License", card.about.data_license)):
-        if text:
-            yield f"{name} of that data", _escaped(text)
-    if card.shared and card.shared.revision:
-        yield "Revision of that data", card.shared.revision
-    if (epochs := card.record.epochs) is not None:
-        yield "Amount of that data read", epochs_text(epochs)
+    yield from _data_facts(card)
     yield from _training_facts(card)
     for name, bits in (("before", card.bits_before), ("after", card.bits_after)):
         if bits is not None:
@@ -316,6 +317,24 @@ def _facts(card: ModelCard, model: HuggingFaceSpec, base: BaseModel) -> Iterator
     if (best := card.record.best) is not None:
         which = "the exported one" if best.merge == card.merge else "not the exported model"
         yield "Best merge", f"{best.merge:,}, at step {best.step:,} ({which})"
+
+
+def _data_facts(card: ModelCard) -> Iterator[tuple[str, str]]:
+    """If only earlier data has a source or a license, the card says so, lest a reader take them for all of it."""
+    own, earlier = EarlierSource(card.about.data_source, card.about.data_license), card.record.earlier
+    others = [each for each in (earlier and earlier.sources) or () if each != own]
+    for name, text in (("Source", own.source), ("License", own.license)):
+        if text or others:
+            yield f"{name} of that data", _escaped(text or UNSTATED)
+    if card.shared and card.shared.revision:
+        yield "Revision of that data", card.shared.revision
+    if (epochs := card.record.epochs) is not None:
+        yield "Amount of that data read", epochs_text(epochs)
+    for each in others:
+        yield (
+            "Earlier data",
+            _escaped(f"source: {each.source or UNSTATED}; license: {each.license or UNSTATED}"),
+        )
 
 
 def _training_facts(card: ModelCard) -> Iterator[tuple[str, str]]:
@@ -380,7 +399,7 @@ def _private_runs(runs: Sequence[PrivateRun]) -> Iterator[str]:
 def _earlier_section(earlier: EarlierSpec | None, unit: str) -> Iterator[str]:
     if earlier and earlier.runs:
         yield "## Earlier runs"
-        yield "The model was trained in these runs first. The losses on this page cover only the last run."
+        yield "The model was trained in these runs first. The curve covers only the last run."
         yield "\n".join(
             f"* {_escaped(run.name)} ({run.id[:16]}): {f'{run.tokens:,} {unit}. ' if run.tokens else ''}"
             f"Data: {_escaped(run.data)}."

@@ -5,10 +5,11 @@ from typing import Annotated, Literal
 
 from msgspec import UNSET, Meta, UnsetType
 
+from gossamer.training.spec.card import LICENSE_CHARS_MAX, SOURCE_CHARS_MAX
 from gossamer.training.spec.models import Section
 from gossamer.training.spec.sections import CONTINUED_RUNS_MAX, RunId
 
-MEMBERS_MAX = 64
+MEMBERS_MAX = SOURCES_MAX = 64
 DATA_CHARS_MAX = 400
 
 Tokens = Annotated[int, Meta(ge=0, le=2**60)]
@@ -72,6 +73,15 @@ class EarlierMember(Section, frozen=True):
     """The merges to which it contributed."""
 
 
+class EarlierSource(Section, frozen=True):
+    """What the `card` of an earlier run said about its data."""
+
+    source: Annotated[str, Meta(max_length=SOURCE_CHARS_MAX)]
+    """Its `data_source`."""
+    license: Annotated[str, Meta(max_length=LICENSE_CHARS_MAX)]
+    """Its `data_license`."""
+
+
 class EarlierSpec(Section, frozen=True):
     """The training behind the weights in `start`, for the model card and for the rate of the next continuation.
     `gossamer train continue` writes it, as does a plan for an export. Training does not depend on it.
@@ -91,6 +101,8 @@ class EarlierSpec(Section, frozen=True):
     """The members that have trained the most."""
     private_runs: Annotated[tuple[PrivateRun, ...], Meta(max_length=CONTINUED_RUNS_MAX)] | UnsetType = UNSET
     """All earlier runs with differential privacy, oldest first. Omitted if there are none."""
+    sources: Annotated[tuple[EarlierSource, ...], Meta(max_length=SOURCES_MAX)] | UnsetType = UNSET
+    """The distinct sources and licenses of those runs' data, oldest first. Omitted if none was stated."""
     conversations: Literal[True] | UnsetType = UNSET
     """An earlier run has taught the model its chat template."""
     exported: Literal[True] | UnsetType = UNSET

@@ -58,6 +58,7 @@ from gossamer.training.spec.sections import (
     WhitenedSpec,
 )
 from gossamer.training.spec.shared_data import (
+    EARLIER_TEXT,
     EXTRA_READING_POWER,
     SHARDED_READING_POWER,
     MixedSourceSpec,
@@ -276,6 +277,17 @@ class RunSpec(Section, frozen=True, dict=True):
     def is_from_scratch(self) -> bool:
         """True if a Hugging Face model starts from random weights."""
         return isinstance(self.model, HuggingFaceSpec) and self.model.from_scratch is True
+
+    @property
+    def starts_after_base(self) -> bool:
+        """True if the initial weights are an earlier run's result, and the model's own files are the base of both."""
+        is_first = self.lora and self.lora.from_adapter and not self.earlier
+        return isinstance(self.model, HuggingFaceSpec) and bool(self.start) and not is_first
+
+    @property
+    def earlier_sources(self) -> list[int]:
+        """The places in ``mixed_sources`` of the text that earlier runs have taught."""
+        return [at for at, source in enumerate(self.mixed_sources) if source.label == EARLIER_TEXT]
 
     @property
     def may_chat(self) -> bool:

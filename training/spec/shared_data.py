@@ -13,6 +13,8 @@ SHARED_BYTES_MAX = 4 << 40
 
 LISTING_BYTES_MAX = 8 << 20
 SOURCES_MAX, LABEL_CHARACTERS_MAX = 8, 64
+EARLIER_TEXT = "earlier text"
+"""The label of the source that holds what a continued run's predecessors have taught."""
 FIRST_SHARE_MIN = 0.001
 
 _Word = Annotated[str, Meta(pattern=r"^[A-Za-z0-9_][A-Za-z0-9_.+=, -]*\Z", max_length=128)]

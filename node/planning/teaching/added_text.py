@@ -30,10 +30,16 @@ from gossamer.training.data.shards.documents import Source
 from gossamer.training.models.pretrained import Pretrained
 from gossamer.training.spec.run_spec import RunSpec
 from gossamer.training.spec.sections import JsonlDataSpec
-from gossamer.training.spec.shared_data import SOURCES_MAX, MixedSourceSpec, SharedDataSpec, first_share
+from gossamer.training.spec.shared_data import (
+    EARLIER_TEXT,
+    SOURCES_MAX,
+    MixedSourceSpec,
+    SharedDataSpec,
+    first_share,
+)
 from gossamer.training.tokens.run_rules import with_run_rules
 
-NEW, EARLIER = "new text", "earlier text"
+NEW, EARLIER = "new text", EARLIER_TEXT
 """The labels of the two sources."""
 EARLIER_SHARE_MAX = 0.1
 """The earlier text has this share of the tokens, or its share of the bytes if that is less."""

@@ -13,6 +13,7 @@ from gossamer.node.curve.warning import rise_warning
 from gossamer.node.history.run_history import RunHistory
 from gossamer.node.history.training_record import training_record
 from gossamer.node.status import CurvePoint
+from tests.cli.fake_node import MERGE
 
 
 def measurement(height, blocks):
@@ -93,3 +94,26 @@ def test_a_merge_is_called_best_only_beyond_noise(last, is_clear):
     summary = replace(curve, best=BestMerge(curve.lowest.point, None, 0)).summary()
     assert (summary.best.height, summary.best_is_clear) == (2, is_clear)
     assert (training_record(RunHistory(), summary).best is not None) == is_clear
+
+
+def with_best(curve, **report):
+    return replace(curve, best=BestMerge(curve.lowest.point, replace(MERGE, **report), 0))
+
+
+def test_the_sample_alone_seldom_chooses_the_luckiest_of_many_equal_merges():
+    finals = [
+        with_best([*curves([2.0] * 50, noise=0.5, seed=seed)][-1], loss_merged=None) for seed in range(100)
+    ]
+    assert sum(curve.worse_points > 0 for curve in finals) > 20
+    assert sum(curve.better_merge() is not None for curve in finals) < 5
+
+
+@pytest.mark.parametrize(
+    ("rise", "on_all_data", "is_chosen"),
+    [(1.0, None, True), (1.0, 0.01, False), (1.0, -0.3, False), (0.3, None, False), (0.3, 0.3, True)],
+)
+def test_all_held_out_data_has_the_last_word_on_the_best_merge(rise, on_all_data, is_chosen):
+    curve = Curve(sample_share=0.05).with_point(measurement(1, [2.0] * 16))
+    curve = with_best(curve.with_point(measurement(2, [2.4 + rise, 1.6 + rise] * 8)), loss_merged=2.0)
+    curve = replace(curve, final_loss=on_all_data and 2.0 + on_all_data)
+    assert (curve.better_merge() is not None) == is_chosen

@@ -9,6 +9,7 @@ from gossamer.netsim.world.trainer import trainer_of
 from gossamer.node.curve.choice import chosen_best
 from gossamer.node.mode import chosen_best_of
 from gossamer.node.progress.curve_recorder import CurveRecorder
+from gossamer.node.trainer.evaluator import Evaluator
 from gossamer.node.weights.evaluation import best_sharing
 from gossamer.training.inner.learner import HeldOutSample
 from gossamer.training.spec.run_spec import parse_run_spec
@@ -40,12 +41,18 @@ class Swarm:
             )
             return replace(measured, point=replace(measured.point, loss=loss), blocks=[loss]), 0.0
 
+        async def loss_on_all_data(_evaluator, weights=None):
+            """Weights that have no point yet are those of the final merge."""
+            height = 0 if weights is None else self.heights.get(weights.numpy().tobytes(), 20)
+            return 1 + abs(height - BEST_HEIGHT) / 10
+
         def sample(learner, original=Quadratic.held_out_sample):
             own = original(learner)
             return HeldOutSample(self.sample, own.size, own.pieces)
 
         monkeypatch.setattr(CurveRecorder, "offer", offer_some)
         monkeypatch.setattr(CurveRecorder, "_measure", measure_by_weights)
+        monkeypatch.setattr(Evaluator, "loss", loss_on_all_data)
         monkeypatch.setattr(Quadratic, "held_out_sample", sample)
 
 

@@ -11,6 +11,8 @@ from gossamer.netsim.world.trainer import trainer_of
 from gossamer.node.curve.history import CURVE_FILE
 from gossamer.node.curve.storage import FOLDER, read_best, read_curve
 from gossamer.node.estimates.write_budget import BEST_MERGES_SHARE
+from gossamer.node.mode import chosen_best_of
+from gossamer.node.trainer.evaluator import Evaluator
 from tests.netsim.small_world import open_small_world
 from tests.netsim.swarms.node_status import status_of
 from tests.netsim.world.text_runs import finished, until
@@ -64,6 +66,12 @@ async def test_best_merge_and_curve_survive_a_power_cut(autojump_clock, monkeypa
         before, weights = status_of(node).curve, await node.mode.weights("best")
         assert before.rising
         assert abs(before.best.step - BEST_STEP) <= 20
+        _, best = await node.mode.recorder.best_weights()
+
+        async def loss_on_all_data(_evaluator, values):
+            return 1.0 if values.equal(best) else 7.0
+
+        monkeypatch.setattr(Evaluator, "loss", loss_on_all_data)
         world.power_cut(0)
         await trio.sleep(1)
         (node,) = await finish(world)
@@ -78,6 +86,16 @@ async def test_best_merge_and_curve_survive_a_power_cut(autojump_clock, monkeypa
         assert (merge.height, merge.weights_hash) == (before.best.height, weights.hash.hex())
         assert merge.loss_merged is not None
         assert len(world.machines[0].disk.files_in(FOLDER)) == 1
+
+
+async def test_a_rise_that_only_the_sample_shows_does_not_decide_the_model(autojump_clock, monkeypatch):
+    use_sample(monkeypatch, overfitting)
+    async with measuring_world() as world:
+        (node,) = await finish(world)
+        curve = node.mode.recorder.curve
+        assert curve.best.point.loss + 5 < curve.points[-1].loss
+        assert curve.final_loss < curve.best.report.loss_merged
+        assert chosen_best_of(node.mode) is None
 
 
 async def test_crash_between_any_two_writes_leaves_a_readable_best_merge(autojump_clock):

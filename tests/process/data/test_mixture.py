@@ -51,7 +51,7 @@ def planned(tmp_path, monkeypatch):
         Path("files.jsonl").write_text("".join(json.dumps(each) + "\n" for each in texts("file", 2000)))
         Path("notes.txt").write_text("".join(each["text"] + "\n" for each in texts("note", 300)))
         Path("pairs.tsv").write_text(
-            "".join(f"file {n} is in room\tfile {n} room in is\n" for n in "abcdefgh")
+            "right\twrong\n" + "".join(f"file {n} is in room\tfile {n} room in is\n" for n in "abcdefgh")
         )
         save_model(tmp_path / "model", "llama")
         sources = [

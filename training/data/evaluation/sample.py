@@ -17,7 +17,7 @@ from gossamer.training.data.documents import (
     Text,
     document_bytes,
 )
-from gossamer.training.data.evaluation.pairs import Pair
+from gossamer.training.data.evaluation.variants import Pair
 from gossamer.training.data.files.text_files import line_end
 from gossamer.training.data.loading.location import DataLocation
 from gossamer.training.data.loading.user_data import UserData

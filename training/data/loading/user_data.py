@@ -19,7 +19,7 @@ from gossamer.training.data.splits.held_out import Split, cut_around
 
 READER_VERSION = 5
 """Part of the digests of large data, on which the members of a run must agree."""
-CACHE_VERSION = 7
+CACHE_VERSION = 8
 """Part of the keys of token caches. Raise it when some files give other documents, or another split."""
 
 

@@ -13,9 +13,9 @@ from collections import Counter
 from collections.abc import Callable, Generator, Iterable, Iterator
 from contextlib import ExitStack, closing, suppress
 from functools import lru_cache
-from itertools import chain, count, islice, zip_longest
+from itertools import count, islice, zip_longest
 from pathlib import Path
-from typing import Any, BinaryIO, Literal, TextIO
+from typing import Any, BinaryIO, Literal, NamedTuple, TextIO
 
 from gossamer.common.errors import Fix
 from gossamer.training.data.documents import Completion, Conversation, DataError, Document, Text
@@ -202,7 +202,7 @@ class StructuredFiles(FileSource):
     def text_entries(self, text: TextFile, file: DataFile, report: ReadReport) -> _Entries:
         if file_format(file) in (".csv", ".tsv"):
             return _table(text, file.name, self._layout_of, report)
-        return unwrapped(_json(text), self._layout_of, report)
+        return unwrapped(json_entries(text), self._layout_of, report)
 
     def _layout_of(self, names: Iterable[str]) -> Layout:
         return layout_of(tuple(names), self._columns)
@@ -283,7 +283,7 @@ def is_json_lines(head: str) -> bool:
     return line.rstrip() != "{" and not (is_open and _OPEN_WRAPPER.search(line))
 
 
-def _json(file: TextFile) -> _Entries:
+def json_entries(file: TextFile) -> _Entries:
     with file.open() as stream:
         head = stream.read(BLOCK).lstrip()
         if not is_json_lines(head):
@@ -358,20 +358,79 @@ def _values(buffered: str, stream: TextIO, file: TextFile) -> _Entries:
         number += 1
 
 
+class Header(NamedTuple):
+    delimiter: str
+    row: int
+    """-1 if the table has none, and ``cells`` only give its width."""
+    cells: list[str]
+
+    @property
+    def names(self) -> list[str]:
+        return _column_names(self.cells)
+
+
+class TableHead(NamedTuple):
+    """The first rows of a CSV or TSV file, as each delimiter would divide them."""
+
+    rows: dict[str, list[list[str]]]
+
+    @classmethod
+    def of(cls, file: TextFile) -> TableHead:
+        with file.open() as stream:
+            lines = list(islice(stream, HEADER_ROWS_MAX))
+        csv.field_size_limit(sum(map(len, lines)) + 1)  # With the wrong delimiter, it may all be one cell.
+        delimiters = list(DELIMITERS)
+        if format_of(uncompressed_name(file.path.name)) == ".tsv":
+            delimiters.sort(key=lambda delimiter: delimiter != "\t")
+        return cls({delimiter: list(csv.reader(lines, delimiter=delimiter)) for delimiter in delimiters})
+
+    def find(self, is_header: Callable[[list[str]], bool]) -> Header | None:
+        """Earlier rows are tried first: a data row split at the wrong delimiter may look like a header."""
+        for number in range(HEADER_ROWS_MAX):
+            for delimiter, rows in self.rows.items():
+                if number < len(rows) and is_header(rows[number]):
+                    return Header(delimiter, number, rows[number])
+        return None
+
+    @property
+    def likely_header(self) -> list[str]:
+        """The first full row of the table whose delimiter gives the most rows of one width."""
+
+        def evenness(rows: list[list[str]]) -> tuple[int, int]:
+            widths = Counter(width for row in rows if (width := sum(map(bool, row))) > 1)
+            return max(((times, width) for width, times in widths.items()), default=(0, 1))
+
+        rows = max(self.rows.values(), key=evenness)
+        return next((row for row in rows if sum(map(bool, row)) >= evenness(rows)[1]), [])
+
+
 def _table(file: TextFile, name: str, layout: _LayoutOf, report: ReadReport) -> _Entries:
-    """Parse the CSV or TSV rows below the first row that has known column names."""
+    """Parse the rows below the first one that has known column names. Raises NoExamples if none has."""
+    head = TableHead.of(file)
+    if header := head.find(lambda cells: _is_usable(layout(_column_names(cells)))):
+        yield from table_entries(file, name, header, report)
+    elif export := as_chat_export(head.likely_header):
+        raise NoExamples(f"cannot be used: {export}", fix=export.fix)
+    else:
+        raise NoExamples(
+            f"has no header with known column names in its first {HEADER_ROWS_MAX} lines:"
+            f" its header would have {describe_keys(head.likely_header)}",
+            fix=advice_for_unknown(head.likely_header),
+        )
+
+
+def table_entries(file: TextFile, name: str, below: Header, report: ReadReport) -> _Entries:
+    """Parse the rows of a CSV or TSV file."""
+    delimiter, skipped, header = below
     with file.open() as stream:
-        head = list(islice(stream, HEADER_ROWS_MAX))
-        csv.field_size_limit(sum(map(len, head)) + 1)  # With the wrong delimiter, it may all be one cell.
-        delimiter, skipped, header = _header(head, file, layout)
         csv.field_size_limit(EXAMPLE_CHARACTERS_MAX)
-        names = _column_names(header)
-        unquoted = delimiter == "\t" and not _is_quoted(file, names, skipped)
+        names = below.names
+        unquoted = delimiter == "\t" and not _is_quoted(file, names, max(0, skipped))
         quoting: Literal[0, 3] = csv.QUOTE_NONE if unquoted else csv.QUOTE_MINIMAL
         # A header such as "question, answer" shows that the space belongs to the separator.
         padded = len(header) > 1 and all(cell.startswith(" ") for cell in header[1:])
         reader = csv.reader(
-            chain(head, stream), delimiter=delimiter, quoting=quoting, strict=True, skipinitialspace=padded
+            stream, delimiter=delimiter, quoting=quoting, strict=True, skipinitialspace=padded
         )
         for row in count():
             line = reader.line_num + 1
@@ -415,37 +474,6 @@ def _is_quoted(file: TextFile, names: list[str], skipped: int) -> bool:
     except csv.Error:
         return False
     return len(names) == 1 or rows == lines
-
-
-def _header(head: list[str], file: TextFile, layout: _LayoutOf) -> tuple[str, int, list[str]]:
-    """Return the delimiter, the header's row number and its cells. Raises NoExamples if there is no header."""
-    delimiters = list(DELIMITERS)
-    if format_of(uncompressed_name(file.path.name)) == ".tsv":
-        delimiters.sort(key=lambda delimiter: delimiter != "\t")
-    tables = {delimiter: list(csv.reader(head, delimiter=delimiter)) for delimiter in delimiters}
-    # Try earlier rows first: a data row split at the wrong delimiter may look like a header.
-    for number in range(HEADER_ROWS_MAX):
-        for delimiter, rows in tables.items():
-            if number < len(rows) and _is_usable(layout(_column_names(rows[number]))):
-                return delimiter, number, rows[number]
-    if export := as_chat_export(_likely_header(tables)):
-        raise NoExamples(f"cannot be used: {export}", fix=export.fix)
-    raise NoExamples(
-        f"has no header with known column names in its first {HEADER_ROWS_MAX} lines:"
-        f" its header would have {describe_keys(_likely_header(tables))}",
-        fix=advice_for_unknown(_likely_header(tables)),
-    )
-
-
-def _likely_header(tables: dict[str, list[list[str]]]) -> list[str]:
-    """Return the first full row of the table whose delimiter gives the most rows of one width."""
-
-    def evenness(rows: list[list[str]]) -> tuple[int, int]:
-        widths = Counter(width for row in rows if (width := sum(map(bool, row))) > 1)
-        return max(((times, width) for width, times in widths.items()), default=(0, 1))
-
-    rows = max(tables.values(), key=evenness)
-    return next((row for row in rows if sum(map(bool, row)) >= evenness(rows)[1]), [])
 
 
 def _column_names(header: list[str]) -> list[str]:

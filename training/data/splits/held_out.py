@@ -4,7 +4,7 @@ A ``HeldOutSize`` says how much is held out. The documents with the lowest hashe
 overlapping data hold out nearly the same documents. Documents longer than about a twentieth of all text are
 first cut into passages at line breaks. The split depends only on the text, not on how it is stored. If the user
 supplies validation data, that is held out instead. Equal texts count once, and equal passages never fall on both sides.
-Neither do overlapping ones, where that is possible; the overlap that remains is measured.
+Neither do overlapping ones, however they are typed, where that is possible; the overlap that remains is measured.
 """
 
 import sys
@@ -26,6 +26,7 @@ from gossamer.training.data.splits.overlap import (
     Overlap,
     TextCollector,
     trained_texts,
+    typed_texts,
     without,
 )
 
@@ -77,8 +78,9 @@ class Passage(NamedTuple):
 class PassageTable:
     """The passages of the training documents and then of the validation files, read in one pass.
 
-    ``texts_of`` gives the hashes by which they are compared. ``first``, ``copies`` and ``texts`` concern the distinct
-    passages in the order of their keys, and the other arrays all passages in reading order.
+    ``texts_of`` gives the hashes in ``typed``, which guide the choice. ``texts`` finds copies in any form. These,
+    ``first`` and ``copies`` concern the distinct passages in the order of their keys, and the other arrays all
+    passages in reading order.
     """
 
     def __init__(
@@ -86,14 +88,15 @@ class PassageTable:
         documents: Iterable[Document],
         validation: Iterable[Document],
         whole_max: int,
-        texts_of: Callable[[Document], dict[int, int]] = trained_texts,
+        texts_of: Callable[[Document], dict[int, int]] = typed_texts,
     ) -> None:
-        entries, collector = array("Q"), TextCollector()
+        entries, typed, texts = array("Q"), TextCollector(), TextCollector()
         for source in (documents, validation):
             self.validation_start = len(entries) // 4
             for passage in passages_of(source, whole_max):
-                if not collector.is_full:
-                    collector.add(len(entries) // 4, texts_of(passage.document))
+                for collector, hashes_of in ((typed, texts_of), (texts, trained_texts)):
+                    if not collector.is_full:
+                        collector.add(len(entries) // 4, hashes_of(passage.document))
                 entries.extend(
                     (passage.key, len(passage.text), passage.source, isinstance(passage.document, Text))
                 )
@@ -104,18 +107,18 @@ class PassageTable:
         )
         self.is_first = np.zeros(len(self.keys), np.bool_)
         self.is_first[self.first] = True
-        self.texts = collector.index(self.distinct, self.is_first)
+        self.typed, self.texts = (each.index(self.distinct, self.is_first) for each in (typed, texts))
 
     def choose(self, size: HeldOutSize, is_repeated: Mask) -> Mask:
         """Return which distinct passages to hold out.
 
         A minority of overlapping passages is trained on, and a majority is divided by groups.
         """
-        sizes, overlaps = self.sizes[self.first], self.texts.overlapping()
+        sizes, overlaps = self.sizes[self.first], self.typed.overlapping()
         total = sizes.sum()
         if sizes[is_repeated | overlaps].sum() * 2 <= total:
             return _held_out(sizes, size, is_repeated | overlaps)
-        groups = self.texts.groups()
+        groups = self.typed.groups()
         fits = np.bincount(groups, sizes)[groups] <= min(total / 5, size.bytes_max)
         _, groups, members = np.unique(
             np.where(fits, groups, np.arange(len(sizes))), return_inverse=True, return_counts=True
@@ -175,7 +178,8 @@ class Split:
             removed = texts.trained_among(np.array(pinned.withheld, np.uint64), held)
         elif takes_share:
             held = table.choose(size, (table.copies > 1) & ~is_plain)
-            removed = texts.removable(held, is_plain)
+            # A record that was chosen despite its copies shares a fact with them, which must be learned.
+            removed = texts.removable(held, is_plain | ~table.typed.shared(held))
         train = ~held[table.distinct] & (table.is_first | ~table.is_plain)
         train[table.validation_start :] = False
         return cls(

@@ -1,7 +1,8 @@
 """Finds the trained text that documents have in common, as reposts and windows of a chat do. No I/O."""
 
+import unicodedata
 from array import array
-from collections.abc import Iterator, Set
+from collections.abc import Callable, Iterator, Set
 from itertools import accumulate, chain, pairwise
 
 import msgspec
@@ -10,6 +11,7 @@ from blake3 import blake3
 from numpy.typing import NDArray
 
 from gossamer.training.data.documents import Completion, Conversation, Document, Text, message_line
+from gossamer.training.data.folding import folded, origins
 
 ANSWER_CHARACTERS_MIN = 40
 """A shorter answer, counted with its role, is the same as another only if what precedes it is too."""
@@ -21,8 +23,7 @@ _MULTIPLIERS = np.frombuffer(blake3(b"excerpts").digest(EXCERPT_BYTES), "<u8") |
 _ANCHOR_MAX = np.uint64(2**64 // ANCHOR_DISTANCE)
 LINE_BYTES_MIN = 48
 """Shorter lines recur in unrelated texts."""
-_SPACES = b" \t\r"
-"""Neither these nor line breaks are compared, so that a copy may be wrapped in another way."""
+SPACES = b" \t\r"
 MARGIN_BYTES = 256
 """A copied passage may reach this far beyond its excerpts, unless its line ends."""
 WITHHELD_SHARE_MAX = 0.25
@@ -55,9 +56,22 @@ NO_OVERLAP = Overlap()
 def trained_texts(document: Document) -> dict[int, int]:
     """Return the hash of each trained text in ``document``, with the size that it stands for."""
     if isinstance(document, Text):
-        hashes, _ = _excerpts(data := document.text.encode())
-        return dict.fromkeys(hashes, max(1, len(data) // len(hashes)))
-    return {_hash(text): max(1, size) for text, size in _answers(document)}
+        return _sized(excerpts(folded(document.text))[0], document)
+    return {hash_of(folded(text)): max(1, size) for text, size in answers(document)}
+
+
+def typed_texts(document: Document) -> dict[int, int]:
+    """Like ``trained_texts``, but letter by letter.
+
+    These guide the choice of held-out passages, which is part of what a run spec means, and so must never change.
+    """
+    if isinstance(document, Text):
+        return _sized(excerpts(document.text.encode().translate(None, SPACES))[0], document)
+    return {hash_of(text.encode()): max(1, size) for text, size in answers(document, len)}
+
+
+def _sized(hashes: list[int], document: Text) -> dict[int, int]:
+    return dict.fromkeys(hashes, max(1, len(document.text.encode()) // len(hashes)))
 
 
 def without(document: Document, hashes: Set[int]) -> Document | None:
@@ -71,20 +85,19 @@ def without(document: Document, hashes: Set[int]) -> Document | None:
         texts = trained_texts(document)
         shared = sum(size for key, size in texts.items() if key in hashes)
         return None if shared > SHARE_MIN * sum(texts.values()) else document
-    found, spans = _excerpts(data := document.text.encode())
+    found, spans = excerpts(folded(document.text))
     if hashes.isdisjoint(found):
         return document
     copied = sorted(span for key, span in zip(found, spans, strict=True) if key in hashes)
-    text = b"".join(_around(data, copied)).decode(errors="ignore")
+    text = b"".join(_around(document.text, copied)).decode(errors="ignore")
     return Text(text, document.ends) if text.strip() else None
 
 
-def _around(data: bytes, spans: list[Span]) -> Iterator[bytes]:
-    """Yield the parts of ``data`` around the lines with ``spans``. A short gap probably belongs to the copy."""
-    places = np.flatnonzero(~np.isin(np.frombuffer(data, np.uint8), list(_SPACES + b"\n")))
-    kept = 0
+def _around(text: str, spans: list[Span]) -> Iterator[bytes]:
+    """Yield the parts of ``text`` around the lines with ``spans``. A short gap probably belongs to the copy."""
+    data, places, kept = text.encode(), origins(text), 0
     for start, end in spans if len(places) > EXCERPT_BYTES else ():
-        first, last = int(places[start]), int(places[end - 1])
+        first, last = places.take([start, end - 1], mode="clip").tolist()
         low = max(first - MARGIN_BYTES, data.rfind(b"\n", 0, first) + 1)
         if low - kept >= EXCERPT_BYTES:
             yield data[kept:low]
@@ -93,47 +106,54 @@ def _around(data: bytes, spans: list[Span]) -> Iterator[bytes]:
         yield data[kept:]
 
 
-def _excerpts(data: bytes) -> tuple[list[int], Iterator[Span]]:
-    """Return the hashes of a text's excerpts, and their places in the text without its spaces.
+def excerpts(data: bytes) -> tuple[list[int], Iterator[Span]]:
+    """Return the hashes of a text's excerpts, and their places in the text without its line breaks.
 
     The excerpts are its long lines, its beginning, its end, and parts that a hash of their first bytes selects.
     Shifted copies of a text thus have the same ones, whatever its script and its punctuation.
     """
-    data = b"".join(lines := data.translate(None, _SPACES).split(b"\n"))
+    data = b"".join(lines := data.split(b"\n"))
     if (count := len(data) - EXCERPT_BYTES + 1) <= 1:
-        return [_hash(data)], iter([(0, len(data))])
+        return [hash_of(data)], iter([(0, len(data))])
     words = np.ndarray((count, len(_MULTIPLIERS)), "<u8", data, strides=(1, 8))
     is_chosen = words[:, 0] * _MULTIPLIERS[0] < _ANCHOR_MAX
     is_chosen[0] = is_chosen[-1] = True
     chosen = words[starts := is_chosen.nonzero()[0]]
     hashes = ((chosen ^ chosen >> np.uint64(29)) @ _MULTIPLIERS).tolist()
     line_spans = pairwise(accumulate(map(len, lines), initial=0))
-    return hashes + [_hash(line) for line in lines if len(line) >= LINE_BYTES_MIN], chain(
+    return hashes + [hash_of(line) for line in lines if len(line) >= LINE_BYTES_MIN], chain(
         ((start, start + EXCERPT_BYTES) for start in map(int, starts)),
         ((start, end) for start, end in line_spans if end - start >= LINE_BYTES_MIN),
     )
 
 
-def _hash(text: bytes) -> int:
+def hash_of(text: bytes) -> int:
     return int.from_bytes(blake3(text).digest(8))
 
 
-def _answers(document: Completion | Conversation) -> Iterator[tuple[bytes, int]]:
+def _letters(text: str) -> int:
+    return len(unicodedata.normalize("NFC", text))
+
+
+def answers(
+    document: Completion | Conversation, length: Callable[[str], int] = _letters
+) -> Iterator[tuple[str, int]]:
+    """Yield each trained answer with what identifies it, and its own length."""
     if isinstance(document, Completion):
-        yield _with_context([document.prompt, document.completion], 1), len(document.completion)
+        yield _with_context([document.prompt, document.completion], 1, length), len(document.completion)
         return
     lines = list(map(message_line, document.messages))
     for at, message in enumerate(document.messages):
         if message.is_trained:
-            yield _with_context(lines, at), len(lines[at])
+            yield _with_context(lines, at, length), len(lines[at])
 
 
-def _with_context(turns: list[str], at: int) -> bytes:
+def _with_context(turns: list[str], at: int, length: Callable[[str], int]) -> str:
     text = turns[at]
-    while at and len(text) < ANSWER_CHARACTERS_MIN:
+    while at and length(text) < ANSWER_CHARACTERS_MIN:
         at -= 1
         text = turns[at] + text
-    return text.encode()
+    return text
 
 
 class TextCollector:
@@ -198,10 +218,14 @@ class TextIndex:
         """Return the hashes of the texts that only ``held`` documents have."""
         return np.unique(self._hashes[held[self._owners] & ~self._is_among(~held[self._owners])])
 
-    def removable(self, held: Mask, is_plain: Mask) -> NDArray[np.uint64]:
-        """Return the hashes of the ``held`` plain texts that can be cut out of the other documents."""
+    def shared(self, held: Mask) -> Mask:
+        """Return which documents have a text of one that is not ``held``."""
+        return np.bincount(self._owners, self._is_among(~held[self._owners]), self._count) > 0
+
+    def removable(self, held: Mask, protected: Mask) -> NDArray[np.uint64]:
+        """Return the hashes of the ``held`` and ``protected`` texts that can be taken out of the other documents."""
         is_held = held[self._owners]
-        is_copy = self._is_among(is_held & is_plain[self._owners]) & ~is_held & (self._copies <= LINKED_MAX)
+        is_copy = self._is_among(is_held & protected[self._owners]) & ~is_held & (self._copies <= LINKED_MAX)
         is_affordable = self._sizes[is_copy].sum() <= WITHHELD_SHARE_MAX * self._sizes[~is_held].sum()
         return np.unique(self._hashes[is_copy & is_affordable])
 

@@ -19,7 +19,7 @@ def scored_context(model: Pretrained, wanted: int | None) -> int:
 
 
 def run_context(spec: RunSpec, base: Pretrained | None, wanted: int | None) -> int:
-    """Return what ``scored_context`` would for an export of the run. Raises TaskError for a classifier."""
+    """Return ``wanted`` or the context of the run, as for its export. Raises TaskError for a classifier."""
     if isinstance(spec.model, GptSpec):
         return min(wanted or spec.model.context, spec.model.context)
     if not (isinstance(spec.model, HuggingFaceSpec) and base):
@@ -29,4 +29,4 @@ def run_context(spec: RunSpec, base: Pretrained | None, wanted: int | None) -> i
             fix="measure its held-out loss instead: gossamer eval",
         )
     described = as_trained(base, context=spec.model.context, is_new=spec.is_from_scratch, chats=True)
-    return scored_context(described, wanted)
+    return scored_context(described, wanted or spec.model.context)

@@ -2,8 +2,10 @@
 
 All of a text is scored, after a token that stands for its beginning. Its end is not, because that would only show how
 long the model expects a document to be. Of a conversation or a completion, the answers are scored as they are trained.
+What a tokenizer loses is counted too, because a model cannot predict it.
 """
 
+from collections import Counter
 from collections.abc import Iterable, Sequence
 from itertools import pairwise
 from typing import NamedTuple, Protocol
@@ -17,6 +19,7 @@ from gossamer.training.data.documents import (
     TokenizedDocument,
     document_bytes,
 )
+from gossamer.training.tokens.lost_text import lost_characters, unknown_token
 from gossamer.training.tokens.tokenization import CHUNKS_AT_ONCE, ModelEncoder
 
 PARTS_MIN, PART_CHARACTERS_MIN = 32, 512
@@ -31,6 +34,8 @@ class Passage(NamedTuple):
     """The bytes of each part."""
     cuts: Sequence[int] = ()
     """For each part after the first, the number of scored tokens before it."""
+    lost: str = ""
+    """The characters that the tokens do not stand for, in sorted order."""
 
 
 class PassageEncoder(Protocol):
@@ -43,25 +48,25 @@ class TokenPassages:
     def __init__(self, encoder: ModelEncoder) -> None:
         self._encoder = encoder
         self._tokenizer = tokenizer = encoder.tokenizer
-        begin, end = (
-            tokenizer.token_to_id(encoder.template.special_tokens.get(name, ""))
-            for name in ("bos_token", "eos_token")
-        )
         self._start = encoder.beginning("")
-        stand_in = [each for each in (begin, end) if each is not None] or encoder.beginning("\n") or [0]
-        self._before_text = self._start or stand_in[:1]
+        named = encoder.text_end, encoder.template.special_tokens.get("bos_token", "")
+        separators = [each for each in map(tokenizer.token_to_id, named) if each is not None]
+        # Without a start token, a text followed the end of another in pretraining.
+        self._before_text = self._start or (separators or encoder.beginning("\n") or [0])[:1]
 
-    def texts(self, texts: Sequence[str]) -> list[Passage]:
+    def texts(self, texts: Sequence[str], uncounted: str = "") -> list[Passage]:
+        """The bytes of ``uncounted`` are not part of the text."""
         passages, characters = [], _part_characters(texts)
         for first in range(0, len(texts), CHUNKS_AT_ONCE):
             chunk = list(texts[first : first + CHUNKS_AT_ONCE])
             encodings = self._tokenizer.encode_batch(chunk, add_special_tokens=False)
-            for text, encoding in zip(chunk, encodings, strict=True):
+            losses = lost_characters(self._tokenizer, chunk, [each.ids for each in encodings])
+            for text, encoding, lost in zip(chunk, encodings, losses, strict=True):
                 edges = _edges(text, characters)
                 starts = [start for start, _ in encoding.offsets] if len(edges) > 2 else []
                 sequence = _after(self._before_text, encoding.ids)._replace(start_tokens=len(self._start))
                 cuts = np.searchsorted(starts, edges[1:-1]).tolist()
-                passages.append(Passage((sequence,), _sizes(text, edges), cuts))
+                passages.append(Passage((sequence,), _sizes(text, edges, uncounted), cuts, _listed(lost)))
         return passages
 
     def answers(self, documents: Sequence[Conversation | Completion]) -> list[Passage]:
@@ -70,14 +75,21 @@ class TokenPassages:
         finally:
             self._encoder.close()
         return [
-            Passage((), [0])
-            if isinstance(each, RefusedDocument)
-            else Passage(each.sequences, [_answer_bytes(_answers_in(document))])
+            Passage((), [0]) if isinstance(each, RefusedDocument) else self._answered(document, each)
             for document, each in zip(documents, encoded, strict=True)
         ]
 
+    def _answered(self, document: Conversation | Completion, tokens: TokenizedDocument) -> Passage:
+        answers = [each.strip() for each in _answers_in(document)]
+        ids = [each.ids for each in self._tokenizer.encode_batch(answers, add_special_tokens=False)]
+        lost = sum(lost_characters(self._tokenizer, answers, ids), Counter[str]())
+        return Passage(tokens.sequences, [_answer_bytes(answers)], lost=_listed(lost))
+
     def held_out(self, documents: Iterable[TokenizedDocument]) -> list[Passage]:
-        """Return the passages of documents that were tokenized for training, of which a run keeps no text."""
+        """Return the passages of documents that were tokenized for training, of which a run keeps no text.
+
+        The size of what the tokenizer has lost is unknown, so that counts as no text.
+        """
         texts, answers = [], []
         for document in documents:
             if (text := self.text_of(document)) is not None:
@@ -86,7 +98,7 @@ class TokenPassages:
                 spans = np.split(document.tokens, np.flatnonzero(np.diff(document.loss_mask)) + 1)[1::2]
                 size = _answer_bytes(self._tokenizer.decode(span.tolist()) for span in spans)
                 answers.append(Passage((document,), [size]))
-        return [*self.texts(texts), *answers]
+        return [*self.texts(texts, uncounted=unknown_token(self._tokenizer)), *answers]
 
     def text_of(self, document: TokenizedDocument) -> str | None:
         """Return None unless ``document`` is plain text."""
@@ -127,8 +139,12 @@ def _edges(text: str, characters: int) -> list[int]:
     return [len(text) * part // count for part in range(count + 1)]
 
 
-def _sizes(text: str, edges: list[int]) -> list[int]:
-    return [len(text[start:end].encode()) for start, end in pairwise(edges)]
+def _sizes(text: str, edges: list[int], uncounted: str = "") -> list[int]:
+    return [len(text[start:end].replace(uncounted, "").encode()) for start, end in pairwise(edges)]
+
+
+def _listed(characters: Counter[str]) -> str:
+    return "".join(sorted(characters.elements()))
 
 
 def _answers_in(document: Conversation | Completion) -> Iterable[str]:

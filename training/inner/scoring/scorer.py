@@ -3,7 +3,7 @@
 import math
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
-from itertools import chain
+from itertools import batched, chain
 
 import msgspec
 import numpy as np
@@ -13,8 +13,8 @@ from torch import Tensor, nn
 
 from gossamer.training.data.batches.windows import Batch, on_device
 from gossamer.training.data.documents import Completion, Conversation
-from gossamer.training.data.evaluation.pairs import Pair
 from gossamer.training.data.evaluation.sample import Sample
+from gossamer.training.data.evaluation.variants import Pair
 from gossamer.training.devices.allocator import shape_multiple
 from gossamer.training.inner.batch_runner import BatchRunner
 from gossamer.training.inner.evaluation import target_losses
@@ -24,6 +24,9 @@ from gossamer.training.inner.scoring.windows import Window, arranged, padded, wi
 
 type Progress = Callable[[int, int], None]
 """Receives the number of tokens that have been scored, and their total."""
+
+LOST_BYTE_BITS = 8
+"""A byte that the tokenizer loses costs what it does without any model."""
 
 
 class Scores(msgspec.Struct, frozen=True, kw_only=True):
@@ -37,6 +40,10 @@ class Scores(msgspec.Struct, frozen=True, kw_only=True):
     context: int
     pairs: list[bool] = []
     """Whether the model finds the right sentence of each pair likelier than the wrong one."""
+    lost_bytes: int = 0
+    """What the tokenizer loses of the documents."""
+    lost_pairs: int = 0
+    """The pairs of whose difference it loses a part. They are not right."""
 
     def grouped(self, entries_max: int) -> Scores:
         """Let consecutive documents share an entry."""
@@ -72,16 +79,15 @@ class TextScorer:
         losses = self._token_losses(weights, [*passages, *sentences])
         of_passages = losses[: len(passages)]
         of_sentences = [each.sum() for each in losses[len(passages) :]]
+        is_judged = [right.lost == wrong.lost for right, wrong in batched(sentences, 2, strict=True)]
         return Scores(
-            bits=[
-                float(part.sum()) / math.log(2)
-                for passage, each in zip(passages, of_passages, strict=True)
-                for part in np.split(each, passage.cuts)
-            ],
+            bits=list(chain.from_iterable(map(_bits_of_parts, passages, of_passages, strict=True))),
             sizes=[size for passage in passages for size in passage.sizes],
             tokens=sum(map(len, of_passages)),
             context=self.context,
-            pairs=np.less(of_sentences[::2], of_sentences[1::2]).tolist(),
+            pairs=np.logical_and(np.less(of_sentences[::2], of_sentences[1::2]), is_judged).tolist(),
+            lost_bytes=sum(len(passage.lost.encode()) for passage in passages),
+            lost_pairs=is_judged.count(False),
         )
 
     def _token_losses(
@@ -132,3 +138,9 @@ class TextScorer:
             return on_device(packed.tokens, self.device).long(), on_device(packed.targets, self.device)
         inputs, targets = packed_batch(packed, self.device)
         return (inputs if max(map(len, rows)) > 1 else inputs._replace(positions=None)), targets
+
+
+def _bits_of_parts(passage: Passage, losses: NDArray[np.float64]) -> list[float]:
+    per_byte = LOST_BYTE_BITS * len(passage.lost.encode()) / max(1, sum(passage.sizes))
+    parts = zip(np.split(losses, passage.cuts), passage.sizes, strict=True)
+    return [float(part.sum()) / math.log(2) + per_byte * size for part, size in parts]

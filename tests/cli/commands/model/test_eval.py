@@ -3,6 +3,7 @@
 import json
 import math
 import random
+import shutil
 from functools import partial
 from pathlib import Path
 
@@ -38,7 +39,10 @@ def sentences(count, seed, words=6):
 
 
 TEXTS = [*sentences(8, 0), *sentences(1, 1, words=60), *sentences(1, 2, words=900)]
-PAIRS = list(zip(sentences(40, 3), sentences(40, 4), strict=True))
+PAIRS = [
+    (f"7 {each}", " ".join(["line", "file", *each.split()[1 + at % 2 :]]))
+    for at, each in enumerate(sentences(40, 3))
+]
 
 
 def write_texts(name, texts):
@@ -76,7 +80,7 @@ class Reference:
     def bits(self, text):
         start, tokens = self.tokenizer("").input_ids, self.tokenizer(text, add_special_tokens=False).input_ids
         done = min(self.context, len(tokens))
-        total = self.bits_of_last([self.tokenizer.bos_token_id, *tokens[:done]], done)
+        total = self.bits_of_last([*(start or [self.tokenizer.eos_token_id]), *tokens[:done]], done)
         room = self.context - len(start)
         while done < len(tokens):
             end = min(done + room, len(tokens))
@@ -145,6 +149,39 @@ def test_one_long_text_gives_an_interval_and_the_table_names_lm_eval(gossamer, s
     assert percents.count(100) == 2 < len(set(percents))
 
 
+def test_text_that_a_tokenizer_loses_is_not_scored_as_predicted(gossamer, scored, tmp_path):
+    for name in ("bytes", "ascii"):
+        save_with_byte_tokens(tmp_path / name)
+    letters = ["<|im_start|>", "<|im_end|>", "<unk>", *map(chr, range(32, 127))]
+    tokenizer = Tokenizer(
+        models.BPE(dict(zip(letters, range(98), strict=True)), [], unk_token="<unk>", fuse_unk=True)
+    )
+    tokenizer.decoder = decoders.Fuse()
+    tokenizer.save("ascii/tokenizer.json")
+    write_texts("greek.jsonl", [f"{number} ανεμοστρόβιλος" for number in range(10, 20)])
+    Path("greek.tsv").write_text("right\twrong\nμια γάτα\tμια γάτα ς\n", encoding="utf-8")
+    arguments = "--model=bytes", "--model=ascii", "--data=greek.jsonl", "--pairs=greek.tsv"
+    whole, lossy = scored(*arguments)
+    assert (whole["lost_bytes"], lossy["lost_bytes"], lossy["bytes"]) == (0, 280, 310)
+    assert lossy["bits_per_byte"] > 8 * 280 / 310
+    assert (whole["accuracy"], lossy["accuracy"], lossy["lost_pairs"]) == (1, 0, 1)
+    done = gossamer("eval", *arguments)
+    assert ("tokenizer of ascii loses 280 B" in done.out, '"μια γάτα" is right' in done.err) == (True, True)
+
+
+def test_scores_depend_neither_on_dropout_nor_on_the_marks_of_a_turn(scored, tmp_path):
+    save_base(tmp_path / "instruct", has_start=False)
+    tokenizer = Tokenizer.from_file("instruct/tokenizer.json")
+    tokenizer.add_special_tokens(["<|endoftext|>"])
+    tokenizer.save("instruct/tokenizer.json")
+    shutil.copytree("instruct", "base")
+    edit_json(tmp_path / "base/tokenizer_config.json", bos_token=None, eos_token="<|endoftext|>")
+    tokenizer.model.dropout = 0.3
+    tokenizer.save("instruct/tokenizer.json")
+    base, instruct = scored("--model=base", "--model=instruct", "--data=texts.jsonl")
+    assert (base["bits_per_byte"], base["tokens"]) == (instruct["bits_per_byte"], instruct["tokens"])
+
+
 def test_only_the_answers_of_conversations_are_scored(scored, tmp_path):
     save_base(tmp_path / "base", has_start=False)
     turns = [{"role": "user", "content": "file 7"}, {"role": "assistant", "content": "ŵy line"}]
@@ -188,6 +225,7 @@ def test_adapters_score_the_same_on_a_base_that_does_not_fit(scored, tmp_path, m
         (["--data", "texts.jsonl", "--data", "pairs.tsv"], ExitCode.USAGE, "more than once"),
         (["--model", "missing", "--pairs", "pairs.tsv"], ExitCode.CONFIG, "is not a folder"),
         (["--model", "a", "--pairs", "texts.jsonl"], ExitCode.CONFIG, "right and wrong"),
+        (["--data", "texts.jsonl", "--pair-columns", "right=a,wrong=b"], ExitCode.USAGE, "add --pairs"),
         (["--data", "texts.jsonl"], ExitCode.NO_DAEMON, "--model NAME"),
     ],
 )
@@ -215,9 +253,7 @@ async def test_result_node_home_and_exports_have_the_same_figures(gossamer, scor
         return trio.to_thread.run_sync(partial(function, *arguments))
 
     def score(*arguments):
-        return in_thread(
-            scored, *arguments, "--data", "texts.jsonl", "--pairs", "pairs.tsv", "--context", "48"
-        )
+        return in_thread(scored, *arguments, "--data", "texts.jsonl", "--pairs", "pairs.tsv")
 
     save_base(tmp_path / "base", has_start=True)
     (data := tmp_path / "data").mkdir()
@@ -240,7 +276,7 @@ async def test_result_node_home_and_exports_have_the_same_figures(gossamer, scor
         await in_thread(gossamer, "export", "--out", "adapters")
         await ask(home.control_socket, "stop")
     assert held_out["bits_per_byte"] == pytest.approx(result.bits_per_byte_after, rel=1e-4)
-    rows = await in_thread(scored, "--data", "data", "--context", "48")
+    rows = await in_thread(scored, "--data", "data")
     in_result = [result.bits_per_byte_before, result.bits_per_byte_after]
     assert [row["bits_per_byte"] for row in rows] == pytest.approx(in_result, rel=1e-4)
     (data / "train.jsonl").unlink()

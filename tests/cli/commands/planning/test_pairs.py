@@ -14,12 +14,13 @@ from gossamer.node.shared_data.pairs import obtain_pairs
 from gossamer.node.shared_data.pinning_pairs import with_pairs, with_pairs_checked_in
 from gossamer.training.data.evaluation.pairs import stored_pairs
 from gossamer.training.data.loading.location import DataLocation
+from gossamer.training.spec.run_spec import load_run_spec
 from tests.cli.commands.planning.new_models import INPUTS, planned
 from tests.cli.commands.planning.new_models import starts as starts
 from tests.node.result.tuned_runs import spec_with
 
 PAIRS = [(f"file {number} line {number}", f"line {number} {number} file") for number in (2999, 5000, 5001)]
-TABLE = "".join(f"{right}\t{wrong}\n" for right, wrong in PAIRS)
+TABLE = "right\twrong\n" + "".join(f"{right}\t{wrong}\n" for right, wrong in PAIRS)
 
 
 @pytest.fixture(autouse=True)
@@ -33,6 +34,14 @@ def test_the_spec_pins_the_pairs_and_counts_those_in_the_data(gossamer, home):
     assert stored_pairs(intact_pairs_file(home, spec)) == PAIRS
     Path("more.txt").write_text(f"{PAIRS[1][0]}, {PAIRS[2][0]}")
     assert with_pairs_checked_in(spec, DataLocation(Path("more.txt")), home).pairs.seen == 2
+
+
+def test_the_founder_names_unknown_columns_and_sees_the_first_pair(gossamer, home):
+    Path("pairs.tsv").write_text("b\ta\n" + "".join(f"{wrong}\t{right}\n" for right, wrong in PAIRS))
+    arguments = "train", "new", "run.toml", *INPUTS, "--lora", "--pairs", "pairs.tsv"
+    assert "--pair-columns" in gossamer(*arguments).err
+    assert f'"{PAIRS[0][0]}" is right' in gossamer(*arguments, "--pair-columns", "right=a,wrong=b").err
+    assert stored_pairs(intact_pairs_file(home, load_run_spec(Path("run.toml")))) == PAIRS
 
 
 def test_other_pairs_start_another_run(gossamer, starts):
