@@ -249,17 +249,26 @@ class PairsResult(msgspec.Struct, frozen=True, kw_only=True):
     verdict: Verdict
 
 
-class ChatResult(msgspec.Struct, frozen=True, kw_only=True):
-    """Whether a chat model that was taught a text still chats, on built-in questions that are never trained."""
+class Answers(msgspec.Struct, frozen=True, kw_only=True):
+    asked: int
+    ended_before: int
+    """The answers that end in time, and without a loop."""
+    ended_after: int
+    looped_before: int = 0
+    looped_after: int = 0
+
+
+class ChatResult(Answers, frozen=True, kw_only=True):
+    """Whether a chat model that was taught a text still chats. The counts are for built-in English questions."""
 
     loss_before: float | None
     """On the untrained model's answers."""
     loss_after: float | None
-    asked: int
-    ended_before: int
-    """The answers that end within 256 tokens."""
-    ended_after: int
+    taught: Answers | None = None
+    """For the founder's questions and sentences of the held-out text."""
     is_damaged: bool
+    still_chats: bool = False
+    """True if most answers end in both languages, and no damage was found."""
 
 
 class Finding(msgspec.Struct, frozen=True):
@@ -326,6 +335,19 @@ class RunResult(msgspec.Struct, frozen=True, kw_only=True):
             ("note", self.forgetting_text),
         ]
         return [(label, text) for label, text in rows if text]
+
+
+class InterimResult(msgspec.Struct, frozen=True, kw_only=True):
+    """The latest evidence of a run that has not ended."""
+
+    step: int
+    result: RunResult
+
+    def rows(self) -> list[tuple[str, str]]:
+        findings = [
+            (each.label, each.text) for each in self.result.findings if each.label not in ("loss", "scope")
+        ]
+        return [("so far", f"at step {self.step:,}, {self.result.verdict_text}"), *findings]
 
 
 class WeightsDownload(msgspec.Struct, frozen=True, kw_only=True):
@@ -668,6 +690,8 @@ class NodeStatus(msgspec.Struct, frozen=True, kw_only=True):
     """None until the first point is measured, and in one-byte mode without adapters."""
     result: RunResult | None = None
     """None until the run is finished and measured. A run of users' programs has one while the node is idle."""
+    interim: InterimResult | None = None
+    """The latest of the measurements that a long run takes a few times a day. None once there is a ``result``."""
     stop_reason: str = ""
     """Why the run ends before ``steps_total``; empty unless it stops early."""
     last_mix: MixReport | None

@@ -19,6 +19,7 @@ from gossamer.node.costs import Costs
 from gossamer.node.daemon.context import AGENT, DaemonContext, wall_time_s
 from gossamer.node.daemon.control.socket import GetStatus
 from gossamer.node.daemon.handlers import NodeHandlers
+from gossamer.node.daemon.interim_measuring import InterimMeasurer
 from gossamer.node.daemon.join_costs import is_first_join
 from gossamer.node.daemon.lifecycle import run_daemon, serve_daemon, start_daemon
 from gossamer.node.daemon.lobby import Lobby, LobbyOptions, load_gate_state
@@ -281,6 +282,7 @@ async def _run(
     data = _data_recorder(context, node, training)
     background: list[Callable[[], Awaitable[None]]] = [
         data.run,
+        InterimMeasurer(node, training.model, results).run,
         OverviewServer(node, commands.snapshot).run,
         partial(_log_progress, node, commands),
         partial(_show_activity, context, commands, results, summary),

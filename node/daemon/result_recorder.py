@@ -25,11 +25,14 @@ from gossamer.node.node import Node
 from gossamer.node.progress.loss_monitor import merged_problem
 from gossamer.node.result.comparison import compare_in_run
 from gossamer.node.result.examples import EXAMPLES_FILE, Example
-from gossamer.node.result.report import run_result
+from gossamer.node.result.interim import Interim
+from gossamer.node.result.report import interim_result, run_result
 from gossamer.node.result.storage import MEASUREMENTS_FILE, Measurements
 from gossamer.node.status import NodeStatus
 from gossamer.training.chat.examples import Answered
 from gossamer.training.inner.document_losses import DocumentLosses
+
+EVERYTHING = MeasureLoss(None)
 
 log = structlog.get_logger()
 
@@ -57,15 +60,24 @@ class ResultRecorder:
         self._has_ended = bool(measurements.final)
         self._attempted: tuple[str, str] | None = None
 
-    def annotate(self, status: NodeStatus) -> NodeStatus:
-        """Add this process's training time to the history, and the result to the status of a run that has ended."""
-        node, history, merge = self._node, self._history, status.last_merge
+    @property
+    def timed(self) -> tuple[int, float]:
+        """The tokens that this node has trained in all of its processes, and the time that they took."""
         tokens, seconds = self._timed_earlier
-        history.timed_tokens, history.timed_s = tokens + node.timed_tokens, seconds + node.timed_s
+        return tokens + self._node.timed_tokens, seconds + self._node.timed_s
+
+    @property
+    def measures_interim(self) -> bool:
+        return {"start", "merged", "curve"}.issubset(self._wanted)
+
+    def annotate(self, status: NodeStatus) -> NodeStatus:
+        """Add this process's training time to the history, and the result or the evidence so far to the status."""
+        node, history, merge = self._node, self._history, status.last_merge
+        history.timed_tokens, history.timed_s = self.timed
         self._has_ended &= status.phase != "training"
         is_resting = status.is_custom and merge is not None and status.phase in ("idle", "stopping")
         if not (is_resting or (self._has_ended and status.phase != "starting")):
-            return status
+            return replace(status, interim=interim_result(node.spec, self.measurements, history))
         weights, choice = _shared_weights(status) or self.measurements.final, ""
         if best := chosen_best_of(node.mode):
             merge, weights = best.report, best.report.weights_hash
@@ -94,17 +106,29 @@ class ResultRecorder:
         async with self._lock:
             return self.measurements
 
-    async def record(self, weights: Weights) -> None:
+    async def record(self, weights: Weights, number: int | None = None) -> None:
         """Compare ``weights`` with the initial ones, unless that has been done. Raises GossamerError."""
         async with self._lock:
-            await self._compare(weights)
+            await self._compare(weights, MeasureLoss(None, number))
+
+    async def save_interim(self, interim: Interim) -> None:
+        async with self._lock:
+            self.measurements = replace(self.measurements, interim=interim)
+            await self._write(MEASUREMENTS_FILE, self.measurements)
+
+    async def shared_weights(self) -> Weights:
+        """Return the last merge, or this node's weights if there is none. Raises GossamerError."""
+        chain = self._node.mode.merge_chain()
+        return await self._node.mode.weights(
+            "live" if chain is not None and chain.head_record is None else "anchor"
+        )
 
     async def _measure_final(self) -> None:
-        mode, chain = self._node.mode, self._node.mode.merge_chain()
+        mode = self._node.mode
         await mode.measure_result()
         if "merged" not in self._wanted or not self._model.facts.held_out_bytes:
             return
-        weights = await mode.weights("live" if chain is not None and chain.head_record is None else "anchor")
+        weights = await self.shared_weights()
         final, best = weights.hash.hex(), chosen_best_of(mode)
         chosen = best.report.weights_hash if best else final
         if final == self.measurements.final and (
@@ -121,26 +145,30 @@ class ResultRecorder:
         self.measurements = replace(self.measurements, final=final)
         await self._write(MEASUREMENTS_FILE, self.measurements)
 
-    async def _compare(self, weights: Weights) -> None:
+    async def _compare(self, weights: Weights, request: MeasureLoss = EVERYTHING) -> None:
         if self.measurements.is_complete(weights.hash.hex(), spec := self._node.spec):
             return
         self.measured = "the trained model"
-        after = await self._model.ask(MeasureLoss(None), DocumentLosses, weights.tensors)
-        start = await self._losses_before(self._node.mode.initial_weights)
+        after = await self._model.ask(request, DocumentLosses, weights.tensors)
+        start = await self._losses_before(request, self._node.mode.initial_weights)
         base = (
-            await self._losses_before(partial(base_weights, self._node)) if spec.starts_after_base else None
+            await self._losses_before(request, partial(base_weights, self._node))
+            if spec.starts_after_base
+            else None
         )
         comparison = compare_in_run(spec, base, start, after, self._model.facts.base_precision)
         self.measurements = self.measurements.with_comparison(weights.hash.hex(), comparison)
         await self._write(MEASUREMENTS_FILE, self.measurements)
         await self._node.mode.record_loss(weights, after.mean, comparison.before)
 
-    async def _losses_before(self, read: Callable[[], Awaitable[dict[str, Tensor]]]) -> DocumentLosses | None:
+    async def _losses_before(
+        self, request: MeasureLoss, read: Callable[[], Awaitable[dict[str, Tensor]]]
+    ) -> DocumentLosses | None:
         if "start" not in self._wanted:
             return None
         self.measured = "the model before training"
         try:
-            return await self._model.ask(MeasureLoss(None), DocumentLosses, await read())
+            return await self._model.ask(request, DocumentLosses, await read())
         except GossamerError as error:
             log.warning("cannot measure the initial held-out loss", reason=error.what, fix=error.fix)
             return None

@@ -66,6 +66,7 @@ def status_rows(status: NodeStatus) -> list[Row]:
         rows = [
             *result_rows(status),
             *_rows("state", _state_lines(status)),
+            *_interim_rows(status),
             *_rows("detail", _detail_lines(status)),
         ]
     return [*rows, *_rows("detail", _node_lines(status)), *warning_rows(status)]
@@ -75,7 +76,7 @@ def stored_rows(status: NodeStatus) -> list[Row]:
     """Return the rows that still hold when the node has stopped."""
     resume = [] if status.phase == "finished" else [("next", _resume_text(status))]
     state = [*_privacy_lines(status), *_export_lines(status), *resume]
-    return [*result_rows(status), *_rows("state", state), *warning_rows(status)]
+    return [*result_rows(status), *_rows("state", state), *_interim_rows(status), *warning_rows(status)]
 
 
 def result_rows(status: NodeStatus) -> list[Row]:
@@ -89,6 +90,10 @@ def result_rows(status: NodeStatus) -> list[Row]:
             )
         lines += [("read", coverage_text(epochs.items()))] if (epochs := epochs_read(status)) else []
     return _rows("result", lines)
+
+
+def _interim_rows(status: NodeStatus) -> list[Row]:
+    return _rows("result", status.interim.rows()) if status.interim else []
 
 
 def warning_rows(status: NodeStatus) -> list[Row]:

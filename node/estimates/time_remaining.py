@@ -24,6 +24,8 @@ WINDOW_STEPS_MIN = 8
 SAMPLES_PER_RUN = 400
 STEPS_PER_S_MIN = 1e-6
 """A lower advertised speed counts as unknown, which keeps every estimate finite."""
+FORGETTING_BYTES = 192 << 10
+"""Watching for forgetting takes about as long as a pass over this much: the general text, and the chat check."""
 FORWARD_SHARE, FORWARD_SHARE_LORA = 0.4, 0.5
 """The time of a forward pass as a share of a training step. LoRA computes no gradients for the frozen weights."""
 BYTES_PER_TOKEN = 4
@@ -159,6 +161,15 @@ def until_last_point(
         skipped_s = until_most_reach(members, points_left[-2] * steps_total)
         wait_begins_s = max(wait_begins_s, min(one_by_one_s, skipped_s))
     return min(everyone_s, max(0.0, wait_begins_s + wait_s_max))
+
+
+def result_steps(spec: RunSpec, held_out_bytes: int) -> float:
+    """Return roughly how many steps take as long as a first result, for which each model reads each source twice."""
+    per_model = 2 * held_out_bytes * (1 + len(spec.mixed_sources)) + (
+        spec.pairs.size_bytes if spec.pairs else 0
+    )
+    models = 2 + spec.starts_after_base
+    return evaluation_steps(spec, models * (per_model + FORGETTING_BYTES // 2 * spec.measures_forgetting))
 
 
 def evaluation_steps(spec: RunSpec, held_out_bytes: int) -> float:

@@ -389,7 +389,8 @@ class NodeConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
             "Held-out losses to measure: start (the model before the run), own (this node's weights at the end,"
             " unless it trained alone), merged (the final merged model) and curve (merges during the run, on a sample,"
             " for at most 3% of training time; this also keeps the best merge on disk). The verdict"
-            " and the example answers at the end need both start and merged.",
+            " and the example answers at the end need both start and merged. With curve too, a long run measures its"
+            " result on the way, for at most 2% of training time.",
             max_length=4,
         ),
     ] = ("start", "own", "merged", "curve")

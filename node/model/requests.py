@@ -67,6 +67,14 @@ class MeasureLoss(_Request, frozen=True):
     """-> DocumentLosses: the held-out losses of the weights. Those of all held-out data come with their scores."""
 
     bytes_max: int | None
+    number: int | None = None
+    """Lets ``StopMeasuring`` end it."""
+
+
+class StopMeasuring(_Request, frozen=True):
+    """End the measurement ``number`` with an error, if it has not ended yet."""
+
+    number: int
 
 
 class ScoreSample(_Request, frozen=True):
@@ -136,6 +144,7 @@ class Generated(msgspec.Struct, frozen=True):
 
 ModelRequest = (
     MeasureLoss
+    | StopMeasuring
     | ScoreSample
     | CompareBases
     | AnswerHeldOut

@@ -16,6 +16,7 @@ from msgspec import UNSET
 from torch import Tensor
 from torch.nn import Module, Parameter
 
+from gossamer.common.errors import GossamerError
 from gossamer.common.out_of_memory import explain_out_of_memory
 from gossamer.node.model import answering
 from gossamer.node.model.requests import (
@@ -31,6 +32,7 @@ from gossamer.node.model.requests import (
     ModelFacts,
     ModelRequest,
     ScoreSample,
+    StopMeasuring,
     WriteExport,
 )
 from gossamer.node.model.results import write_result
@@ -40,7 +42,7 @@ from gossamer.training.chat.continuation import Continuer
 from gossamer.training.chat.decoding import Decoder, copy_modules, for_cpu_weights, with_weights
 from gossamer.training.chat.examples import Answered, answer_held_out
 from gossamer.training.chat.prompts import ChatError, ChatFormat
-from gossamer.training.inner.document_losses import HeldOutScorer
+from gossamer.training.inner.document_losses import DocumentLosses, HeldOutScorer, Unwanted
 from gossamer.training.inner.initial_weights import trained_shapes, untrained_weights
 from gossamer.training.inner.language_task import LanguageTask
 from gossamer.training.inner.scoring.context import SCORING_REMEDY, run_context
@@ -64,6 +66,7 @@ class ModelService:
     def __init__(self, spec: RunSpec, scorer: HeldOutScorer, peer: str) -> None:
         self._spec = spec
         self._scorer = scorer
+        self._stopped = -1
         self._task = task = scorer.task
         self._untrained = partial(untrained_weights, spec, task, trained_shapes(task), peer)
         self._language = task if isinstance(task, LanguageTask) else None
@@ -94,14 +97,11 @@ class ModelService:
 
     def answer(self, request: ModelRequest, weights: Mapping[str, Tensor]) -> object:
         match request:
-            case MeasureLoss(bytes_max=bytes_max):
-                with explain_out_of_memory("loading the base model", remedy=OUT_OF_MEMORY_REMEDY):
-                    weights = weights or self._untrained()
-                return (
-                    self._scorer.losses(weights, bytes_max)
-                    if bytes_max
-                    else self._scorer.with_scores(weights)
-                )
+            case MeasureLoss():
+                return self._measure(request, weights)
+            case StopMeasuring(number=number):
+                self._stopped = number
+                return None
             case ScoreSample(sample=sample, context=wanted):
                 context = run_context(
                     self._spec, self._language.pretrained if self._language else None, wanted
@@ -131,6 +131,22 @@ class ModelService:
             case EndAnswer(number=number):
                 self._answers.pop(number, None)
                 return None
+
+    def _measure(self, request: MeasureLoss, weights: Mapping[str, Tensor]) -> DocumentLosses:
+        with explain_out_of_memory("loading the base model", remedy=OUT_OF_MEMORY_REMEDY):
+            weights = weights or self._untrained()
+        scorer = self._scorer
+        scorer.is_wanted = lambda: request.number != self._stopped
+        try:
+            return (
+                scorer.losses(weights, request.bytes_max)
+                if request.bytes_max
+                else scorer.with_scores(weights)
+            )
+        except Unwanted:
+            raise GossamerError("the measurement was stopped") from None
+        finally:
+            scorer.is_wanted = lambda: True
 
     def _export(self, request: WriteExport, weights: Mapping[str, Tensor]) -> object:
         return write_result(

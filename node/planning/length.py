@@ -13,7 +13,7 @@ from msgspec import UNSET
 from gossamer.common.errors import GossamerError
 from gossamer.common.formatting import rough_duration
 from gossamer.node.downloads import hub
-from gossamer.node.estimates.time_remaining import evaluation_steps
+from gossamer.node.estimates.time_remaining import FORGETTING_BYTES, evaluation_steps
 from gossamer.node.home.config import SMALL_DATA_EPOCHS, NodeConfig
 from gossamer.node.planning.epoch import Epoch, measure_epoch
 from gossamer.node.planning.request import STEPS_MAX, LengthRequest
@@ -45,8 +45,6 @@ EVALUATIONS, SCORINGS = 3, 2
 model is also scored, before and after.
 """
 HELD_OUT_BYTES_MIN = 16 << 10
-FORGETTING_BYTES = 128 << 10
-"""Watching for forgetting takes about as long as a pass over this much: the general text, and the chat check."""
 
 
 Doing = Callable[[str], object]

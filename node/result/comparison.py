@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING
 import msgspec
 from msgspec.structs import replace
 
+from gossamer.node.result.answer_counts import AnswerCounts
 from gossamer.node.result.pair_comparison import PairComparison
 from gossamer.node.status import Verdict
 
@@ -24,8 +25,8 @@ DOCUMENTS_MIN = 5
 """With fewer documents, the standard error is itself too uncertain for a verdict."""
 CHANGE_MIN = 1e-4
 """Losses are shown with four decimals, and a smaller change may be rounding."""
-CHAT_DRIFT_MAX, CHAT_ENDED_MIN = 0.2, 0.9
-"""Beyond their noise, a larger rise of the loss on former answers or a smaller share of ended ones is damage."""
+CHAT_DRIFT_MAX = 0.2
+"""Beyond its noise, a larger rise of the loss on former answers is damage."""
 _T_SERIES = (1.95996, 2.37227, 2.82250, 2.55585, 1.58953)
 """The 97.5% quantile of Student's t distribution, in powers of 1 / (degrees of freedom)."""
 
@@ -96,29 +97,47 @@ class Comparison(msgspec.Struct, frozen=True, kw_only=True):
         return 0 < self.before - self.after - self.margin <= self.also_trained * self.before
 
 
-class ChatComparison(msgspec.Struct, frozen=True, kw_only=True):
-    """Whether the model still chats."""
+class ChatComparison(AnswerCounts, frozen=True, kw_only=True):
+    """Whether the model still chats. The counts are those of the English answers."""
 
     former_answers: Comparison
     """The losses on the untrained model's answers."""
-    asked: int
-    ended_before: int
-    ended_after: int
+    taught: AnswerCounts | None = None
+    """Those in the taught language."""
+    founders_loops: int = 0
+    """The founder's questions whose answers loop, and did not before."""
 
     @classmethod
     def of(cls, before: ChatScores, after: ChatScores) -> ChatComparison:
-        return cls(
-            former_answers=compare(before.former_answers, after.former_answers),
-            asked=len(after.endings),
-            ended_before=sum(before.endings),
-            ended_after=sum(after.endings),
+        is_paired = before.former_answers.counts == after.former_answers.counts
+        founders = zip(before.taught, after.taught[: after.founders], strict=False)
+        return cls.counting(
+            before.english,
+            after.english,
+            former_answers=compare(before.former_answers, after.former_answers)
+            if is_paired
+            else Comparison(),
+            taught=AnswerCounts.counting(before.taught, after.taught)
+            if before.taught and after.taught
+            else None,
+            founders_loops=sum(old != new == "loops" for old, new in founders),
         )
 
     @property
-    def is_damaged(self) -> bool:
+    def is_damaged_in_english(self) -> bool:
         losses = self.former_answers
         has_drifted = losses.has_diverged or (losses.change or 0.0) - (losses.margin or 0.0) > CHAT_DRIFT_MAX
-        return has_drifted or self.ended_after < CHAT_ENDED_MIN * self.ended_before - math.sqrt(self.asked)
+        return has_drifted or self.are_worse
+
+    @property
+    def is_damaged(self) -> bool:
+        return self.is_damaged_in_english or bool(self.taught and self.taught.are_worse)
+
+    @property
+    def still_chats(self) -> bool:
+        """True only if that was seen in both languages."""
+        are_sound = self.mostly_end and bool(self.taught and self.taught.mostly_end)
+        return are_sound and not (self.is_damaged or self.founders_loops)
 
 
 def compare_in_run(

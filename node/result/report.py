@@ -3,9 +3,11 @@
 from gossamer.common.formatting import format_bytes, pluralize, rough_duration
 from gossamer.node.data_text import forgetting_remedy, share_text
 from gossamer.node.history.run_history import MEMBERS_LISTED_MAX, RunHistory
+from gossamer.node.result.chat_report import TAUGHT, chat_result, chat_verdict, counts_text
 from gossamer.node.result.comparison import ChatComparison, Comparison
 from gossamer.node.result.pair_comparison import PairComparison
-from gossamer.node.status import ChatResult, Finding, MemberPart, PairsResult, RunResult, SourceResult
+from gossamer.node.result.storage import Measurements
+from gossamer.node.status import Finding, InterimResult, MemberPart, PairsResult, RunResult, SourceResult
 from gossamer.training.privacy.spent import epsilon_text
 from gossamer.training.spec.models import HuggingFaceSpec, MlpSpec
 from gossamer.training.spec.run_spec import RunSpec
@@ -60,7 +62,7 @@ def run_result(
         bits_per_byte_before=bits.before,
         bits_per_byte_after=bits.after,
         pairs=pairs,
-        chat=_chat(compared.chat) if compared.chat else None,
+        chat=chat_result(compared.chat) if compared.chat else None,
         last_run=last_run,
         verdict=losses.verdict,
         findings=[Finding(label, text) for label, text in findings if text],
@@ -80,6 +82,15 @@ def run_result(
         else "",
         forgetting_text=_forgetting_text(spec, compared),
         privacy_text=_privacy_text(spec, members, history, own),
+    )
+
+
+def interim_result(spec: RunSpec, measurements: Measurements, history: RunHistory) -> InterimResult | None:
+    losses = measurements.comparisons.get(measurements.interim.weights)
+    return (
+        InterimResult(step=measurements.interim.step, result=run_result(spec, losses, history))
+        if losses
+        else None
     )
 
 
@@ -192,24 +203,12 @@ def _points(pairs: PairComparison) -> str:
     return f"a change of {100 * (pairs.change or 0):+.1f} +/- {100 * (pairs.margin or 0):.1f} points"
 
 
-def _chat(chat: ChatComparison) -> ChatResult:
-    return ChatResult(
-        loss_before=chat.former_answers.before,
-        loss_after=chat.former_answers.after,
-        asked=chat.asked,
-        ended_before=chat.ended_before,
-        ended_after=chat.ended_after,
-        is_damaged=chat.is_damaged,
-    )
-
-
 def _chat_text(chat: ChatComparison | None) -> str:
-    if chat is None:
+    if not (chat and chat.asked):
         return ""
-    return (
-        f"of {chat.asked} answers in English, {chat.ended_before} end before and {chat.ended_after} after;"
-        f" the loss on the untrained model's answers is {_before_and_after(chat.former_answers) or 'not finite'}"
-    )
+    texts = [counts_text(chat, "in English"), *([counts_text(chat.taught, TAUGHT)] if chat.taught else [])]
+    losses = _before_and_after(chat.former_answers) or "not finite"
+    return f"{'; '.join(texts)}; the loss on the untrained model's answers is {losses}"
 
 
 def _held_out_name(spec: RunSpec, own: str) -> str:
@@ -229,7 +228,7 @@ def _elsewhere(sources: list[SourceResult], pairs: PairsResult | None, chat: Cha
     clauses = [
         {"improved": f"it improved on {PAIRS}", "unclear": f"{PAIRS} show no clear gain"}.get(on_pairs),
         worse and f"it got worse on {', '.join(worse)}",
-        chat and ("it chats worse than before" if chat.is_damaged else "it still chats"),
+        chat and chat_verdict(chat),
     ]
     return "".join(f"; {clause}" for clause in clauses if clause)
 

@@ -8,6 +8,7 @@ from msgspec.structs import replace
 from gossamer.gossip.disk import Disk
 from gossamer.gossip.stored_file import HASHED_JSON, StoredFile
 from gossamer.node.result.comparison import Comparison
+from gossamer.node.result.interim import Interim
 from gossamer.training.spec.run_spec import RunSpec
 
 COMPARISONS_MAX = 16
@@ -18,6 +19,7 @@ class Measurements(msgspec.Struct, frozen=True, kw_only=True):
     """By the hash of the trained weights, hex. Oldest first."""
     final: str = ""
     """The hash of the weights with which the run ended, once they are measured."""
+    interim: Interim = Interim()
 
     def has_pair(self, weights: str) -> bool:
         return weights in self.comparisons and self.comparisons[weights].before is not None

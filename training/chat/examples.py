@@ -4,7 +4,6 @@ The prompts are taken from the tokenized data, and end where those of a chat do.
 """
 
 import itertools
-import re
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import replace
@@ -16,6 +15,7 @@ import numpy as np
 from gossamer.training.chat.answer import Answer
 from gossamer.training.chat.decoding import Decoder
 from gossamer.training.chat.prompts import ChatError, ChatFormat, Prompt
+from gossamer.training.chat.taught_questions import questions_in
 from gossamer.training.data.batches.windows import IGNORE_INDEX
 from gossamer.training.data.documents import ChatMessage
 from gossamer.training.tokens.dataset import PackedSequences
@@ -31,7 +31,6 @@ CUT_OFF = " ..."
 _PLACEHOLDER = "PLACEHOLDER"
 _MARKUP_CHARS_MIN = 5
 _OPENING_TOKENS_MAX = 16
-_ASKED_SENTENCE = re.compile(r"(?<=[.!?。！？؟।\n])[^.!?。！？؟।\n]{12,120}[?？؟፧]")
 _BROKEN = "\N{REPLACEMENT CHARACTER}"
 """What a part of a character is decoded as."""
 _Pair = tuple[list[int], list[int]]
@@ -88,8 +87,8 @@ def _examples(chat_format: ChatFormat, documents: list[_Pair], asked: Sequence[s
     context, decode = chat_format.context(None), chat_format.tokenizer.decode
     questions = list(itertools.islice(_questions(documents, min(context - 1, PROMPT_TOKENS_MAX)), QUESTIONS))
     if chat_format.knows_conversations and not (asked or questions):
-        found = (each for tokens, _ in documents for each in _ASKED_SENTENCE.findall(decode(tokens)))
-        asked = [each.strip() for each in itertools.islice(found, QUESTIONS)]
+        found = (each for tokens, _ in documents for each in questions_in(decode(tokens)))
+        asked = list(itertools.islice(found, QUESTIONS))
     think = chat_format.least_thinking
     for text in asked:
         with suppress(ChatError):  # It is too long for the model.

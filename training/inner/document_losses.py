@@ -4,6 +4,7 @@ import math
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import closing
 from functools import cached_property, partial
+from itertools import chain
 
 import msgspec
 import numpy as np
@@ -16,8 +17,9 @@ from torch import Tensor
 from gossamer.common.errors import GossamerError
 from gossamer.common.formatting import pluralize
 from gossamer.common.out_of_memory import explain_out_of_memory
-from gossamer.training.chat.chat_check import ChatCheck
+from gossamer.training.chat.chat_check import ChatCheck, Outcome
 from gossamer.training.chat.prompts import ChatFormat
+from gossamer.training.chat.taught_questions import messages_in
 from gossamer.training.data.batches.windows import IGNORE_INDEX, Batch
 from gossamer.training.data.evaluation.sample import Sample
 from gossamer.training.data.splits.overlap import NO_OVERLAP, Overlap
@@ -96,8 +98,16 @@ class BaseLosses(msgspec.Struct, frozen=True):
 class ChatScores(msgspec.Struct, frozen=True):
     former_answers: DocumentLosses
     """The losses on the untrained model's answers."""
-    endings: list[bool]
-    """Whether each of the model's own answers ends."""
+    english: list[Outcome]
+    """How each of the model's own answers turns out. Empty if it cannot answer."""
+    taught: list[Outcome] = []
+    """The same in the taught language."""
+    founders: int = 0
+    """This many of those answer the founder's questions. They come first."""
+
+
+class Unwanted(Exception):
+    """Ends a measurement that the node no longer waits for."""
 
 
 class HeldOutScorer:
@@ -108,6 +118,8 @@ class HeldOutScorer:
         self._runner = runner
         self.progress: Callable[[str], None] = lambda _: None
         """Is told how far a measurement has come."""
+        self.is_wanted: Callable[[], bool] = lambda: True
+        """A measurement raises Unwanted once this returns False."""
         self._known: dict[tuple[bytes, object], DocumentLosses] = {}
 
     def losses(self, weights: Mapping[str, Tensor], bytes_max: int | None = None) -> DocumentLosses:
@@ -149,9 +161,13 @@ class HeldOutScorer:
     @torch.inference_mode()
     def chat_scores(self, check: ChatCheck, weights: Mapping[str, Tensor]) -> ChatScores:
         assert isinstance(self.task, LanguageTask)
-        check.progress = self.progress
+        check.progress = self._show
         on_device, former = self._on_device(weights), map(self.task.as_batch, check.former_answers())
-        return ChatScores(self._score(on_device, HeldOutSource(former)), check.endings(on_device))
+        losses, outcomes = self._score(on_device, HeldOutSource(former)), check.outcomes(on_device)
+        founders = len(check.taught.keys() & self.task.questions)
+        return ChatScores(
+            losses, outcomes[: len(check.questions)], outcomes[len(check.questions) :], founders
+        )
 
     @cached_property
     def _chat_check(self) -> ChatCheck | None:
@@ -159,7 +175,9 @@ class HeldOutScorer:
         if not (isinstance(task, LanguageTask) and task.checks_chat):
             return None
         with closing(ChatFormat(task.described, style=task.prompt_style)) as chat_format:
-            return ChatCheck(chat_format, task.model)
+            return ChatCheck(
+                chat_format, task.model, taught=chain(task.questions, messages_in(task.held_out_texts()))
+            )
 
     def _on_device(self, weights: Mapping[str, Tensor]) -> dict[str, Tensor]:
         return {name: tensor.to(self.task.device) for name, tensor in weights.items()}
@@ -170,7 +188,12 @@ class HeldOutScorer:
         return TextScorer(task.model, encoder, task.device, context, self._runner, self._show_scored)
 
     def _show_scored(self, done: int, total: int) -> None:
-        self.progress(f"scored {done:,} of {total:,} tokens")
+        self._show(f"scored {done:,} of {total:,} tokens")
+
+    def _show(self, text: str) -> None:
+        if not self.is_wanted():
+            raise Unwanted
+        self.progress(text)
 
     def _remembered(
         self, weights: Mapping[str, Tensor], kind: object, measure: Callable[[], DocumentLosses]
@@ -207,7 +230,7 @@ class HeldOutScorer:
             return self.chat_scores(self._chat_check, weights) if self._chat_check else None
         except GossamerError as error:
             log.warning("cannot measure whether the model still chats", reason=error.what)
-            return None
+            return ChatScores(DocumentLosses([], []), [])
 
     @torch.inference_mode()
     def _measure(self, weights: Mapping[str, Tensor], bytes_max: int | None) -> DocumentLosses:
@@ -224,7 +247,7 @@ class HeldOutScorer:
             nonlocal done
             documents = _by_document(self.task, on_device, batch)
             done += round(float(documents[:, 1].sum()))
-            self.progress(f"read {pluralize(done, self.task.unit)}")
+            self._show(f"read {pluralize(done, self.task.unit)}")
             return documents
 
         parts = self._runner.evaluate(on_device, batches, work) if self._runner else [*map(work, batches)]

@@ -157,8 +157,8 @@ class Trial:
         text = f"loss on the language {losses.mean:.4f}, on general text {losses.mixed[-1].mean:.4f}"
         if check is None:
             return text
-        endings = check.endings(trainer.layout.views(trainer.read()))
-        return f"{text}; {drift(trainer, check)}; {sum(endings)} of {len(endings)} answers end"
+        outcomes = check.outcomes(trainer.layout.views(trainer.read()))
+        return f"{text}; {drift(trainer, check)}; {outcomes.count('ends')} of {len(outcomes)} answers end"
 
     def chat_check(self) -> ChatCheck | None:
         task = self.untrained.task

@@ -166,6 +166,7 @@ def scene_of(nodes: Sequence[MonitoredNode], adapt_commands: Callable[[str], str
     swarm = [node.status for node in nodes if node.status is not None and not node.alone]
     furthest = max(swarm or statuses, key=lambda status: status.progress)
     result = next((status.result for status in swarm if status.result is not None), None)
+    measured = result or next((status.interim.result for status in swarm if status.interim), None)
     slowest = max((status for _, status in _running(nodes)), key=lambda s: s.remaining_s or 0.0, default=None)
     return replace(
         _with_contributions(scene, swarm),
@@ -175,7 +176,7 @@ def scene_of(nodes: Sequence[MonitoredNode], adapt_commands: Callable[[str], str
         doing=_doing(first),
         actions=nodes[0].actions,
         verdict=result.verdict if result else "",
-        figures=_figures(result) if result else (),
+        figures=_figures(measured) if measured else (),
         examples=nodes[0].examples,
         export=adapt_commands(nodes[0].export),
         is_stored=nodes[0].is_stored,
@@ -226,10 +227,16 @@ def _figures(result: RunResult) -> list[Figure]:
         before = "" if pairs.accuracy_before is None else f"{pairs.accuracy_before:.1%}"
         figures.append(Figure("sentence pairs right", before, f"{pairs.accuracy_after:.1%}", pairs.verdict))
     if chat := result.chat:
-        ended = str(chat.ended_before), str(chat.ended_after)
-        figures.append(
-            Figure(f"answers that end, of {chat.asked}", *ended, "worse" if chat.is_damaged else "unclear")
-        )
+        for name, answers in (("answers", chat), ("answers in the taught language", chat.taught)):
+            if answers and answers.asked:
+                ended = str(answers.ended_before), str(answers.ended_after)
+                figures.append(
+                    Figure(
+                        f"{name} that end, of {answers.asked}",
+                        *ended,
+                        "worse" if chat.is_damaged else "unclear",
+                    )
+                )
     return [each for each in figures if each.after]
 
 

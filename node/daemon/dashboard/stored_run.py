@@ -27,6 +27,7 @@ from gossamer.node.model.chat_request import Chat, ChatReply
 from gossamer.node.model.last_result import stored_pretrained
 from gossamer.node.model.stored_weights import unmerged_steps
 from gossamer.node.result.examples import read_examples
+from gossamer.node.result.report import interim_result
 from gossamer.node.runs.past_runs import PastRun, has_base
 from gossamer.node.runs.stored_run import StoredRun
 from gossamer.node.runs.trained_data import read_trained_data
@@ -100,6 +101,7 @@ async def read_stored_node(home: Home, run: PastRun) -> MonitoredNode:
         curve=(await read_curve(stored.disk)).summary(),
         contributions=history.contributions(),
         result=stored.result,
+        interim=None if stored.result else interim_result(spec, stored.measurements, history),
     )
     export = export_command(spec, has_merge=bool(status.contributions or spec.one_byte))
     if spec.probes_weights:

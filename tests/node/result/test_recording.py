@@ -11,11 +11,12 @@ import pytest
 import torch
 from msgspec.structs import replace
 
+from gossamer.common.errors import GossamerError
 from gossamer.node.compute import ThreadCompute
 from gossamer.node.daemon.model_access import OwnModel
 from gossamer.node.daemon.result_recorder import ResultRecorder
 from gossamer.node.home.disk import LocalDisk
-from gossamer.node.model.requests import MeasureLoss
+from gossamer.node.model.requests import MeasureLoss, StopMeasuring
 from gossamer.node.model.service import ModelService
 from gossamer.node.model.weights import Provenance, Weights
 from gossamer.node.result.examples import read_examples
@@ -117,6 +118,14 @@ async def test_a_result_is_measured_after_a_pause_and_survives_a_restart(adapted
 
     node.timed_tokens = node.timed_s = 0
     assert await finish(await start(Mock(ask=None))) == result
+
+
+def test_the_node_can_stop_one_measurement(adapted):
+    service = ModelService(adapted.spec, HeldOutScorer(adapted.task), "")
+    service.answer(StopMeasuring(1), {})
+    with pytest.raises(GossamerError, match="stopped"):
+        service.answer(MeasureLoss(None, 1), {})
+    assert service.answer(MeasureLoss(None, 2), {}).mean == pytest.approx(adapted.before)
 
 
 def test_a_slow_model_gives_fewer_and_shorter_answers(adapted):

@@ -88,7 +88,7 @@ def folder(tmp_path):
 def test_the_replay_keeps_the_former_answers_and_changes_neither_the_counts_nor_the_first_step(folder):
     runs = Run(folder), Run(folder, replay=UNSET)
     before = runs[0].trainer.scorer.with_scores(runs[0].weights).chat
-    assert len(before.endings) == len(QUESTIONS)
+    assert len(before.english) == len(QUESTIONS)
     first, plain = (run.take(3) for run in runs)
     assert first == plain
     for run in runs:
@@ -279,7 +279,7 @@ def test_the_scores_do_not_depend_on_the_chat_check(tmp_path, log_entries):
     write_stories(tmp_path / "texts")
     run = Run(tmp_path)
     losses = run.trainer.scorer.with_scores(run.weights)
-    assert (losses.chat, losses.bits_per_byte > 0) == (None, True)
+    assert (losses.chat.english, losses.bits_per_byte > 0) == ([], True)
     assert any("still chats" in each["event"] for each in log_entries)
 
 
@@ -291,7 +291,7 @@ def test_answers_end_only_with_the_end_of_a_turn(tmp_path):
     for bias, check in checks.items():
         model.lm_head.bias = torch.nn.Parameter(torch.zeros(model.config.vocab_size))
         model.lm_head.bias.data[end] = bias
-        assert check.endings({}) == [bias > 0] * 3
+        assert [each == "ends" for each in check.outcomes({})] == [bias > 0] * 3
 
 
 def test_no_question_of_the_check_begins_like_a_replayed_one():
