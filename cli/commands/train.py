@@ -217,6 +217,7 @@ def continue_last(
         else:
             plan = plan_continued_run(home, past, trained, request, config, common.doing)
     spec = with_stated(plan.spec, card_of(language, data_source, data_license))
+    plan = replace(plan, length=replace(plan.length, spec=spec))
     is_successor = remaining and past.spec.is_closed
     with home.lock(), home.translate_errors():
         if is_successor:

@@ -117,7 +117,8 @@ def _last_run(spec: RunSpec, losses: Comparison) -> SourceResult | None:
         texts.append(f"{figure} changed by {lead.change:+.4f}{margin}, from {lead.before:.4f}")
     if pairs and pairs.change is not None:
         texts.append(f"{PAIRS} had {_points(pairs)}, from {pairs.before:.1%}")
-    return _source_result(spec.name, 1.0, own, f"in this run alone, {'; '.join(texts)}")
+    forgotten = _elsewhere(_sources(spec, losses), None, None)
+    return _source_result(spec.name, 1.0, own, f"in this run alone, {'; '.join(texts)}{forgotten}")
 
 
 def _source_result(label: str, share: float, losses: Comparison, text: str) -> SourceResult:

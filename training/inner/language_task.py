@@ -2,6 +2,7 @@
 
 import contextlib
 from collections.abc import Iterator
+from functools import cached_property
 from pathlib import Path
 from typing import Any, Literal, NamedTuple
 
@@ -11,6 +12,7 @@ from numpy.typing import NDArray
 
 from gossamer.training.data.batches.windows import IGNORE_INDEX, Batch, on_device
 from gossamer.training.data.evaluation.pairs import stored_pairs
+from gossamer.training.data.evaluation.sample import validation_texts
 from gossamer.training.data.loading.location import DataLocation
 from gossamer.training.data.sharing import Integers, Sequences
 from gossamer.training.data.splits.overlap import NO_OVERLAP, Overlap
@@ -101,6 +103,10 @@ class LanguageTask(TunedModel):
             PublicCount(tokens.private.public_count, seed) if tokens.private else tokens.sequences
         )
         self._mixed_held_out = tokens.mixed_held_out
+        self._sources = [(source_of(spec.data), location, tokens.held_out)] + [
+            (each.source, each.location, data)
+            for each, data in zip(location.mixed, tokens.mixed_held_out, strict=True)
+        ]
         self._watched, self._measures_forgetting = watched, spec.measures_forgetting
         self._held_out = tokens.held_out.held_out
         self._held_out_documents = tokens.held_out.held_out_documents
@@ -148,11 +154,19 @@ class LanguageTask(TunedModel):
 
     def held_out_passages(self) -> Iterator[list[Passage]]:
         """Yield the held-out data for scoring, and then that of each source in ``mixed_held_out``."""
-        yield self.passage_encoder.held_out(self._held_out_documents())
-        for data in self._mixed_held_out:
-            yield self.passage_encoder.held_out(data.held_out_documents())
+        encoder = self.passage_encoder
+        for (_, _, data), texts in zip(self._sources, self._validation_texts, strict=True):
+            yield encoder.texts(texts) if texts else encoder.held_out(data.held_out_documents())
         for text in self._watched:
-            yield self.passage_encoder.texts(text.texts)
+            yield encoder.texts(text.texts)
+
+    @cached_property
+    def _validation_texts(self) -> list[list[str]]:
+        """Those of each source whose validation files are held out in full. They are scored uncut, as by ``eval``."""
+        return [
+            [] if source == "stdlib" else validation_texts(source, location, data.held_out_bytes)
+            for source, location, data in self._sources
+        ]
 
     def held_out_texts(self) -> Iterator[str]:
         return filter(None, map(self.passage_encoder.text_of, self._held_out_documents()))

@@ -112,7 +112,9 @@ class RunSummary:
     def finished(self, status: NodeStatus, examples: Sequence[Example] = (), *, linger: bool) -> None:
         """Announce that the run is complete. The ``examples`` appear only on a terminal, never in a log."""
         members, merge, result = _members(status), status.last_merge, status.result
-        before, after = (result.loss_before, result.loss_after) if result else (None, None)
+        before, after = (
+            ((result.last_run or result).loss_before, result.loss_after) if result else (None, None)
+        )
         done = [f"{pluralize(min(status.step, status.steps_total), 'step')} here"]
         done += [] if merge is None else [pluralize(merge.height, "merge")]
         rows = [("finished", f'the run "{status.run_name}" is complete: {", ".join(done)}')]

@@ -40,6 +40,12 @@ def test_the_change_since_the_base_leads_and_that_of_the_last_run_follows():
     assert ("-15.0" in rows["pairs"], "+15.0" in rows["last run"], "3.5 KiB" in rows["score"]) == (True,) * 3
 
 
+def test_what_the_last_run_has_forgotten_is_not_hidden_by_earlier_gains():
+    result = run_result(SPEC, compare_in_run(SPEC, BASE, START, losses_of(2, 3.1, 60), ""), history_of())
+    assert result.sources[1].verdict == "improved"
+    assert result.last_run.text.endswith("it got worse on earlier text")
+
+
 def test_a_stored_result_without_the_base_says_so_until_it_is_measured_again():
     earlier, complete = (compare_in_run(SPEC, base, START, AFTER, "") for base in (None, BASE))
     assert run_result(SPEC, earlier, history_of()).verdict_text.startswith("in the last run alone")

@@ -116,5 +116,5 @@ async def test_run_join_pause_kill_resume_finish_export_and_continue(tmp_path):
         )
         assert more.loss_at_start == pytest.approx(reported, rel=1e-4)
         assert (await command("eval", "--which", "base", *at_founder))["loss"] == pytest.approx(
-            reported, rel=1e-4
+            result.loss_before, rel=1e-4
         )

@@ -45,6 +45,12 @@ class PairColumns:
         return None
 
 
+def judgment(cell: object) -> bool | None:
+    """Return whether a label calls its sentence right, or None if ``cell`` is no such label."""
+    word = cell.strip().lower() if isinstance(cell, str) else ""
+    return True if word in (*_RIGHT, "true") else False if word in (*_WRONG, "false") else None
+
+
 def places_in(names: Sequence[str], given: PairColumns | None) -> tuple[int, int] | None:
     """Return the places of the right and the wrong column, or None unless ``names`` has exactly one of each."""
     words = [set(normal_name(name.strip(' "')).split("_")) for name in names]

@@ -5,7 +5,7 @@ from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import ExitStack, suppress
 from functools import lru_cache
-from itertools import starmap
+from itertools import batched, starmap
 from pathlib import Path
 from typing import NamedTuple
 
@@ -13,7 +13,7 @@ import msgspec
 
 from gossamer.common.formatting import format_bytes
 from gossamer.training.data.documents import DataError
-from gossamer.training.data.evaluation.pair_columns import OPTION, PairColumns, places_in
+from gossamer.training.data.evaluation.pair_columns import OPTION, PairColumns, judgment, places_in
 from gossamer.training.data.evaluation.variants import NoPair, Pair, is_sentence, pair_of, unmarked
 from gossamer.training.data.files.encodings import READ_ERRORS
 from gossamer.training.data.files.text_files import DataFile, TextFile, find_files, unreadable
@@ -160,13 +160,39 @@ def _record_rows(file: DataFile, entries: Iterable[Entry], columns: PairColumns 
 def _table_rows(file: DataFile, columns: PairColumns | None, report: ReadReport) -> Iterator[_Row]:
     head = TableHead.of(text := TextFile.of(file))
     header = head.find(lambda cells: places_in(cells, columns) is not None)
+    if not (header or columns) and (delimiter := _delimiter_of_labels(head)):
+        yield from _labelled_rows(
+            table_entries(text, file.name, Header(delimiter, -1, ["", ""]), report, _has_text)
+        )
+        return
     places = places_in(header.cells, columns) if header else columns.places if columns else (0, 1)
     header = header or (places and _without_header(head, places, is_asked=bool(columns)))
     if not (header and places):
         raise _uncertain(file, head.likely_header, columns, f"or, {_NUMBER_COLUMNS}")
     right, wrong = (header.names[at] for at in places)
-    for where, record in table_entries(text, file.name, header, report):
+    for where, record in table_entries(text, file.name, header, report, _has_text):
         yield _Row(where, record if isinstance(record, UnusableExample) else (record[right], record[wrong]))
+
+
+def _has_text(row: list[str]) -> bool:
+    return any(map(str.strip, row))
+
+
+def _delimiter_of_labels(head: TableHead) -> str | None:
+    """Return None unless each row has one sentence and a label, without a header that could negate the labels."""
+    for delimiter, rows in head.rows.items():
+        labels = [[judgment(cell) is None for cell in row] for row in rows if _has_text(row)]
+        if labels and all(each in ([True, False], [False, True]) for each in labels):
+            return delimiter
+    return None
+
+
+def _labelled_rows(entries: Iterable[Entry]) -> Iterator[_Row]:
+    """Two consecutive rows are a pair."""
+    for two in batched(entries, 2, strict=False):
+        rows = [[*each.example.values()] for each in two if not isinstance(each.example, UnusableExample)]
+        sentences = {judgment(label): other for row in rows for label, other in (row, row[::-1])}
+        yield _Row(two[0].where, (sentences.get(True), sentences.get(False)))
 
 
 def _without_header(head: TableHead, places: tuple[int, int], *, is_asked: bool) -> Header | None:
@@ -176,7 +202,7 @@ def _without_header(head: TableHead, places: tuple[int, int], *, is_asked: bool)
         return sum(_is_pair(row, places) for row in rows)
 
     delimiter = max(head.rows, key=lambda each: pairs_in(head.rows[each]))
-    rows = [row for row in head.rows[delimiter] if any(row)]
+    rows = [row for row in head.rows[delimiter] if _has_text(row)]
     if not pairs_in(rows):
         return None
     have_sentences = [len(row) > max(places) and all(is_sentence(row[at]) for at in places) for row in rows]

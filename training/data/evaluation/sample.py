@@ -2,6 +2,7 @@
 
 import heapq
 from collections.abc import Iterable, Iterator, Sequence
+from contextlib import suppress
 from itertools import islice
 from pathlib import Path
 
@@ -90,6 +91,20 @@ def training_documents(source: Source, location: DataLocation) -> Iterator[Docum
         shards = sharded.train.first_shards(ReadReport())
         for _, documents in islice(shards, SAMPLE_SHARDS if location.remote else None):
             yield from documents
+
+
+def validation_texts(source: Source, location: DataLocation, size: int) -> list[str]:
+    """Return the texts of the local validation files if they have exactly ``size`` bytes, and otherwise none."""
+    texts: list[str] = []
+    with suppress(DataError):  # The files have moved since they were tokenized.
+        readers = () if location.remote else UserData(source, location, ReadReport()).plan.validation
+        for document in (
+            each for reader in readers for each in reader.documents(ReadReport(), required=False)
+        ):
+            if not isinstance(document, Text) or (size := size - len(document.text.encode())) < 0:
+                return []
+            texts.append(document.text)
+    return [] if size else texts
 
 
 def _candidates(

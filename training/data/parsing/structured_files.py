@@ -76,6 +76,7 @@ _OPEN_WRAPPER = re.compile(rf'"({"|".join(WRAPPER_KEYS)})"\s*:\s*(\[|$)')
 _BETWEEN = re.compile(r"[\s,]*")
 
 type _Entries = "Generator[Entry]"
+type _IsRow = Callable[[list[str]], bool]
 type _LayoutOf = Callable[[Iterable[str]], Layout]
 
 
@@ -419,13 +420,15 @@ def _table(file: TextFile, name: str, layout: _LayoutOf, report: ReadReport) -> 
         )
 
 
-def table_entries(file: TextFile, name: str, below: Header, report: ReadReport) -> _Entries:
-    """Parse the rows of a CSV or TSV file."""
+def table_entries(
+    file: TextFile, name: str, below: Header, report: ReadReport, is_row: _IsRow = any
+) -> _Entries:
+    """Parse the rows of a CSV or TSV file. Those for which ``is_row`` is false are blank."""
     delimiter, skipped, header = below
     with file.open() as stream:
         csv.field_size_limit(EXAMPLE_CHARACTERS_MAX)
         names = below.names
-        unquoted = delimiter == "\t" and not _is_quoted(file, names, max(0, skipped))
+        unquoted = delimiter == "\t" and not _is_quoted(file, names, max(0, skipped), is_row)
         quoting: Literal[0, 3] = csv.QUOTE_NONE if unquoted else csv.QUOTE_MINIMAL
         # A header such as "question, answer" shows that the space belongs to the separator.
         padded = len(header) > 1 and all(cell.startswith(" ") for cell in header[1:])
@@ -445,7 +448,7 @@ def table_entries(file: TextFile, name: str, below: Header, report: ReadReport) 
                     ) from error
                 yield Entry(f"line {line}", UnusableExample(str(error)))
                 continue
-            if row == skipped or not any(cells):
+            if row == skipped or not is_row(cells):
                 continue
             if row < skipped:
                 report.note("not read, because it is above the header", f"{name} line {line}")
@@ -455,7 +458,7 @@ def table_entries(file: TextFile, name: str, below: Header, report: ReadReport) 
                 yield Entry(f"line {line}", _row(names, cells))
 
 
-def _is_quoted(file: TextFile, names: list[str], skipped: int) -> bool:
+def _is_quoted(file: TextFile, names: list[str], skipped: int, is_row: _IsRow) -> bool:
     """Return whether quotation marks in a TSV file delimit cells.
 
     Many programs write TSV without quoting, one row per line. Treating their quotation marks as delimiters
@@ -470,7 +473,7 @@ def _is_quoted(file: TextFile, names: list[str], skipped: int) -> bool:
             progress.add(len(line))
     try:
         with file.open() as stream:
-            rows = sum(map(any, islice(csv.reader(stream, delimiter="\t", strict=True), skipped, None)))
+            rows = sum(map(is_row, islice(csv.reader(stream, delimiter="\t", strict=True), skipped, None)))
     except csv.Error:
         return False
     return len(names) == 1 or rows == lines

@@ -25,6 +25,7 @@ PAIRS = "right\twrong\n" + "".join(
 def add_text(number):
     for name, first, count in (("train", 0, 150), ("valid", 500, 12)):
         lines = text_of(range(start := 1000 * number + first, start + count)).splitlines()
+        lines[-1] += "".join(text_of(range(start + 200, start + 230)).split())  # A run cuts so long a text.
         write(f"text/{name}-{number}.jsonl", "".join(json.dumps({"text": each}) + "\n" for each in lines))
 
 
