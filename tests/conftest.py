@@ -24,6 +24,7 @@ from hypothesis import HealthCheck, settings
 from hypothesis.internal.conjecture import providers
 from structlog.testing import capture_logs
 
+import gossamer.p2p.libp2p  # noqa: F401  Its stand-ins must exist before a test imports libp2p.
 from gossamer.netsim.world.determinism import SimClock, deterministic_scheduling
 from gossamer.netsim.world.shared_work import memoize_registers, trust_own_encodings
 from gossamer.node.daemon.monitoring.activity import ACTIVITY
@@ -39,6 +40,10 @@ CPU_INFO = Path("/proc/cpuinfo")
 
 if sys.platform == "linux" and "avx512" in CPU_INFO.read_text():
     os.environ.update(DISABLE_AVX512)
+
+# The settings of a node on the developer's machine must not reach the tests.
+for name in [name for name in os.environ if name.startswith("GOSSAMER_")]:
+    del os.environ[name]
 
 # Imports and simulations create mostly long-lived objects, which frequent collections would scan in vain.
 gc.set_threshold(50_000)

@@ -43,7 +43,7 @@ async def check_fine_tuning(context: CheckContext) -> Sequence[Finding]:
 async def _take_step(config: NodeConfig) -> _Outcome:
     with tempfile.TemporaryDirectory(prefix="gossamer-doctor-", ignore_cleanup_errors=True) as folder:
         settings = msgspec.json.encode({"device": config.device, "base_precision": config.base_precision})
-        query = ModuleQuery("gossamer.node.trainer.trial_step", _Outcome, (folder,), settings)
+        query = ModuleQuery("gossamer.node.gpu_report.trial_step", _Outcome, (folder,), settings)
         try:
             return await query.ask_async(trio.run_process)
         except NoAnswer as error:

@@ -1,1 +1,1 @@
-"""The sections of ``gossamer doctor --gpu``. Each runs in a process of its own, which a faulty driver may crash."""
+"""The doctor's trial step, and the sections of ``--gpu``. Each runs in a process that a faulty driver may crash."""

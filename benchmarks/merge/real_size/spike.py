@@ -1,8 +1,8 @@
 """The case of a run that diverges, and repairs that by itself."""
 
 from benchmarks.merge.real_size.swarm import Swarm, node_of, until
+from benchmarks.merge.real_size.unstable import UnstableQuadratic
 from gossamer.gossip.merge.rules.record import REPAIR_RATE_FACTOR
-from gossamer.netsim.learners.unstable import UnstableQuadratic
 from gossamer.netsim.world.trainer import trainer_of
 from gossamer.node.curve.spikes import FAR_NATS
 

@@ -12,6 +12,7 @@ import trio
 
 from benchmarks.merge.real_size.cases import DOWN_MBIT, Case
 from benchmarks.merge.real_size.observations import Merge, Observations
+from benchmarks.merge.real_size.unstable import UnstableQuadratic
 from benchmarks.merge.stand_in import MBIT, PROBLEM, PooledQuadratic
 from gossamer.common.size_policy import Scale
 from gossamer.gossip.blobs.manifests import Blob
@@ -25,7 +26,6 @@ from gossamer.netsim.learners.quadratic import (
     quadratic_layout,
     quadratic_marks,
 )
-from gossamer.netsim.learners.unstable import UnstableQuadratic
 from gossamer.netsim.world.disk import SimDisk
 from gossamer.netsim.world.gathering import know_each_other, starting_together
 from gossamer.netsim.world.network import SimNetwork

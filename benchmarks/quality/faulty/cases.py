@@ -4,9 +4,9 @@ from collections.abc import Callable, Collection
 from dataclasses import dataclass, replace
 from typing import Literal
 
+from benchmarks.quality.faulty.forged_branches import BranchForgers
 from gossamer.netsim.world import adversaries
 from gossamer.netsim.world.adversaries import Corrupt
-from gossamer.netsim.world.forged_branches import BranchForgers
 
 Rules = Literal["plain", "private", "public"]
 """Without ``merge.robust``; as ``gossamer train new`` writes them; and with its ``--public``."""

@@ -4,8 +4,8 @@ import pytest
 
 from gossamer.cli.checks import fine_tuning
 from gossamer.common.errors import GossamerError
+from gossamer.node.gpu_report import trial_step
 from gossamer.node.home.config import NodeConfig
-from gossamer.node.trainer import trial_step
 from gossamer.training.models.formats import four_bit
 from tests.cli.checks.subjects import run_check, subject_of
 

@@ -3,9 +3,9 @@
 import pytest
 import trio
 
+from benchmarks.quality.faulty.forged_branches import BranchForgers
 from gossamer.gossip.merge.rules.validation import check_committed
 from gossamer.netsim.learners.quadratic import QuadraticProblem
-from gossamer.netsim.world.forged_branches import BranchForgers
 from gossamer.netsim.world.trainer import trainer_of
 from gossamer.training.spec.defaults import for_strangers
 from tests.netsim.checked_world import merging_every, simulate

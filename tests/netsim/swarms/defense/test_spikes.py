@@ -5,12 +5,12 @@ import trio
 from msgspec import UNSET
 from msgspec.structs import replace
 
+from benchmarks.merge.real_size.unstable import UnstableQuadratic
 from gossamer.common.size_policy import Scale
 from gossamer.gossip.membership.messages import DigestVote, NamedMerge, Votes
 from gossamer.gossip.merge.rules.stewards import results_digest
 from gossamer.gossip.messages import REPAIRS_MAX
 from gossamer.netsim.learners.quadratic import QuadraticProblem
-from gossamer.netsim.learners.unstable import UnstableQuadratic
 from gossamer.netsim.world.forgery import override
 from gossamer.netsim.world.trainer import trainer_of
 from gossamer.node.curve.spikes import FAR_NATS

@@ -4,10 +4,10 @@ import pytest
 import trio
 from msgspec.structs import replace
 
+from benchmarks.quality.faulty.forged_branches import BranchForgers
 from gossamer.gossip.merge.rules.stewards import results_digest
 from gossamer.gossip.stewards.messages import RollBack
 from gossamer.netsim.plan.jobs import ONE_EPOCH
-from gossamer.netsim.world.forged_branches import BranchForgers
 from gossamer.netsim.world.forgery import override
 from gossamer.node.weights.pacing.speed_limit import LEAD, SHARED_DATA_LEAD
 from gossamer.training.spec.sections import TextDataSpec

@@ -1,7 +1,7 @@
 """Takes one LoRA step on a tiny random Llama, the way a node would with its settings.
 
-``python -m gossamer.node.trainer.trial_step FOLDER`` reads the settings as JSON from standard input, writes the model
-and its data to FOLDER, and prints the outcome as JSON.
+``python -m gossamer.node.gpu_report.trial_step FOLDER`` reads the settings as JSON from standard input, writes the
+model and its data to FOLDER, and prints the outcome as JSON.
 """
 
 import json
@@ -12,22 +12,17 @@ from pathlib import Path
 
 import msgspec
 import torch
-import trio
 
 from gossamer.common.errors import GossamerError
-from gossamer.common.system.files import write_text
-from gossamer.node.base.base import spec_based_on
 from gossamer.node.base.execution_plan import plan_execution
+from gossamer.node.gpu_report.synthetic import SyntheticRun
 from gossamer.node.home.config import NodeConfig
-from gossamer.training.data.loading.location import DataLocation
 from gossamer.training.devices.capabilities import detect_capabilities
 from gossamer.training.devices.selection import resolve_device
-from gossamer.training.inner.memory.memory_plan import FitError, MemoryPlan
+from gossamer.training.inner.memory.memory_plan import FitError
 from gossamer.training.inner.trainer import Trainer
-from gossamer.training.models import huggingface
 from gossamer.training.models.formats.table import speeds_on
-from gossamer.training.models.pretrained import TOKENIZER, Pretrained
-from gossamer.training.spec.run_spec import RunSpec, parse_run_spec
+from gossamer.training.spec.run_spec import parse_run_spec
 
 SPEC = """
 name = "doctor"
@@ -36,11 +31,10 @@ data.source = "jsonl"
 train.batch = 2
 optimizer.warmup_steps = 0
 """
-WORDS = 256
 MODEL = {
     "model_type": "llama",
     "architectures": ["LlamaForCausalLM"],
-    "vocab_size": WORDS,
+    "vocab_size": 256,
     "hidden_size": 128,
     "intermediate_size": 256,
     "num_hidden_layers": 2,
@@ -51,41 +45,25 @@ MODEL = {
 
 def trial_step(config: NodeConfig, folder: Path) -> list[str]:
     """Return the dtypes of the base model that were tried. Raises GossamerError, or whatever a broken library does."""
-    base, data = folder / "base", folder / "data.jsonl"
-    _write_model(base)
-    write_text(data, "".join(json.dumps({"text": f"{word} 3 4 5 6 7"}) + "\n" for word in range(8, WORDS)))
-    spec = trio.run(spec_based_on, parse_run_spec(SPEC), base)
-    plan = plan_execution(config, spec, Pretrained.read(base).config)
+    run, device = SyntheticRun.of(parse_run_spec(SPEC), MODEL, folder), resolve_device(config.device)
+    plan = plan_execution(config, run.spec, run.pretrained.config)
     assert plan is not None
     plans = [plan]
     if config.base_precision == "auto":  # Add what the planner chooses for larger models.
-        formats = speeds_on(detect_capabilities(resolve_device(config.device)))
+        formats = speeds_on(detect_capabilities(device))
         plans += [replace(plan, base_dtype=each) for each in formats]
     for each in plans:
-        _step(spec, each, config.device, base, DataLocation(data, cache=folder / "tokens"))
+        _step(run.trainer(device, each), each.base_dtype)
     return [each.base_dtype for each in plans]
 
 
-def _write_model(folder: Path) -> None:
-    tokenizers = huggingface.libraries()[1]
-    huggingface.build(json.dumps(MODEL), torch.device("cpu")).save_pretrained(folder)
-    tokenizer = tokenizers.Tokenizer(
-        tokenizers.models.WordLevel({str(word): word for word in range(WORDS)}, "0")
-    )
-    tokenizer.pre_tokenizer = tokenizers.pre_tokenizers.Whitespace()
-    tokenizer.save(str(folder / TOKENIZER))
-
-
-def _step(spec: RunSpec, plan: MemoryPlan, device: str, base: Path, data: DataLocation) -> None:
-    trainer = Trainer.build(spec, data, device=device, plan=plan, folder=base)
+def _step(trainer: Trainer, dtype: str) -> None:
     before = trainer.read().clone()
     loss = trainer.run_slice(1).loss
     assert loss is not None
     change = float((trainer.read() - before).norm())
     if not (math.isfinite(loss) and 0 < change < math.inf):
-        raise GossamerError(
-            f"in {plan.base_dtype}, the loss is {loss:.3g} and the adapters moved by {change:.3g}"
-        )
+        raise GossamerError(f"in {dtype}, the loss is {loss:.3g} and the adapters moved by {change:.3g}")
 
 
 def main() -> None:
