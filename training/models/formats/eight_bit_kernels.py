@@ -31,8 +31,8 @@ class Tile(NamedTuple):
 
 FOR_FEW_ROWS = Tile(16, 64, 128, warps=4, stages=4)
 FOR_HOME_CARDS = Tile(256, 64, 64, warps=8, stages=3)
-FOR_HOPPER = Tile(128, 128, 128, warps=8, stages=3)
-"""It needs more shared memory than the other cards have."""
+FOR_HOPPER = Tile(128, 64, 128, warps=4, stages=3)
+"""The fastest of nine tiles on an H200, over the products of an 8B model."""
 
 
 def forward(inputs_NI: Tensor, codes_OP: Tensor, scales_O: Tensor, update: Update | None) -> Tensor:
