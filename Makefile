@@ -2,7 +2,7 @@
 SHELL := /bin/bash
 .SHELLFLAGS := -euo pipefail -c
 .DELETE_ON_ERROR:
-.PHONY: install wheels demo docs test test-system test-slow test-gpu test-cuda cuda-environment test-windows test-cpus test-lowest test-newest test-transformers check unit system stand-in bench experiments one-byte-tuning worth campaign homes clean
+.PHONY: install wheels demo docs test test-system test-slow test-gpu test-cuda cuda-environment test-windows test-cpus test-lowest test-newest test-transformers check unit processes simulations stand-in bench experiments one-byte-tuning worth campaign homes clean
 
 # Without cached bytecode, every test process would compile all test files and parts of transformers again.
 unexport PYTHONDONTWRITEBYTECODE
@@ -29,6 +29,8 @@ SYSTEM_FOLDERS = $(shell cat tests/system_folders.txt)
 ONLY_SYSTEM = $(SYSTEM_FOLDERS) $(shell grep -rl --include 'test_*.py' '^pytestmark = .*mark\.system' tests)
 UNIT = -n $(WORKERS) --dist worksteal tests $(ONLY_SYSTEM:%=--ignore %) -m "not system and not slow"
 SYSTEM_FILES = $(sort $(shell find $(SYSTEM_FOLDERS) -name 'test_*.py') $(shell grep -rlE --include 'test_*.py' 'mark\.(system|sweep)' tests))
+PROCESS_FILES = $(filter tests/process/% tests/loop/% tests/compatibility/%,$(SYSTEM_FILES))
+SYSTEM = --dist loadfile --no-loadscope-reorder -m "system and not slow"
 
 install: $(READY)  ## install the command as .venv/bin/gossamer
 
@@ -46,7 +48,7 @@ test: $(READY)  ## lint, types, unit tests and short simulations
 	$(MAKE) --jobs 2 check unit
 
 test-system: $(READY)  ## sweeps, long simulations, and tests with real processes, routers, a browser or outside programs
-	$(MAKE) --jobs 2 --keep-going stand-in system
+	$(MAKE) --jobs 2 --keep-going processes simulations stand-in
 
 test-slow: $(READY)  ## longer sweeps of what the other two cover; takes hours
 	$(PYTEST) --stand-in $(WITH_DEVICES) -m slow
@@ -117,8 +119,12 @@ unit: $(READY)
 	$(PYTEST) $(UNIT)
 
 # Each test starts several nodes, so only three run at a time. The tests of one file may share a swarm.
-system: $(READY)
-	$(PYTEST) -n 3 --dist loadfile --no-loadscope-reorder $(SYSTEM_FILES) -m "system and not slow"
+processes: $(READY)
+	$(PYTEST) -n 3 $(SYSTEM) $(PROCESS_FILES)
+
+# These never wait, so they fill the cores while real nodes do. They also have no real timeouts to miss.
+simulations: $(READY)
+	nice -n 5 env $(PYTEST) -n 2 $(SYSTEM) $(filter-out $(PROCESS_FILES),$(SYSTEM_FILES))
 
 # The stand-in device replaces torch's accelerator for a whole process, so its tests get their own.
 stand-in: $(READY)

@@ -28,6 +28,7 @@ import gossamer.p2p.libp2p  # noqa: F401  Its stand-ins must exist before a test
 from gossamer.netsim.world.determinism import SimClock, deterministic_scheduling
 from gossamer.netsim.world.shared_work import memoize_registers, trust_own_encodings
 from gossamer.node.daemon.monitoring.activity import ACTIVITY
+from tests.costs import Costs
 from tests.preloaded.client import Servers, popen_through
 
 DISABLE_AVX512 = {"ATEN_CPU_CAPABILITY": "avx2", "NPY_DISABLE_CPU_FEATURES": "X86_V4 AVX512_ICL AVX512_SPR"}
@@ -79,6 +80,7 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 
 
 def pytest_configure(config: pytest.Config) -> None:
+    config.pluginmanager.register(Costs())
     config.addinivalue_line(
         "markers", "accelerator: runs on a GPU or the stand-in device (set automatically)"
     )
@@ -248,6 +250,7 @@ def stand_in() -> Any:
     from tests.devices.stand_in import BACKEND
 
     gc.collect()  # Earlier tests' tensors would otherwise be freed at an arbitrary moment.
+    gc.freeze()  # Later collections need not scan what has survived.
     return BACKEND
 
 

@@ -14,7 +14,11 @@ from tests.compatibility import killing
 from tests.compatibility.stored_homes import contents
 from tests.compatibility.stored_homes import unpack as unpack
 
-pytestmark = [pytest.mark.system, pytest.mark.skipif(sys.platform != "linux", reason="it forks")]
+pytestmark = [
+    pytest.mark.system,
+    pytest.mark.usefixtures("preloaded"),
+    pytest.mark.skipif(sys.platform != "linux", reason="it forks"),
+]
 
 
 def stored_runs(home):

@@ -268,8 +268,10 @@ def libraries() -> tuple[Any, Any]:
             why=f"they are an optional extra of gossamer ({error})",
             fix=INSTALL,
         ) from error
-    transformers.utils.logging.set_verbosity_error()
-    transformers.utils.logging.disable_progress_bar()
+    logging = transformers.utils.logging
+    if logging.get_verbosity() != logging.ERROR:  # Setting it visits every logger.
+        logging.set_verbosity_error()
+    logging.disable_progress_bar()
     return transformers, tokenizers
 
 

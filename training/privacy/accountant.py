@@ -14,6 +14,8 @@ from gossamer.training.models.definition.extras import INSTALL
 NOISE_MIN, NOISE_MAX = 0.3, 100.0
 """The accountant is unreliable with less noise, and steps learn nothing with more."""
 NOISE_TOLERANCE = 1.002
+GRID_ORDERS = [1.5, *range(2, 13), 16, 24, 32, 48, 63]
+"""The Rényi orders that bound the accountant's grid. Opacus's 151 take most of its time, and fewer only widen it."""
 
 
 class NoisySteps(NamedTuple):
@@ -85,4 +87,5 @@ def _accountants() -> Any:
             why=f"it is an optional extra of gossamer ({error})",
             fix=INSTALL,
         ) from error
+    accountants.RDPAccountant.DEFAULT_ALPHAS = GRID_ORDERS
     return accountants

@@ -39,8 +39,8 @@ async def test_the_outcome_is_reported(home, tmp_path, monkeypatch, program, ver
 
 def test_broken_4_bit_kernels_are_found_where_the_planner_would_use_them(tmp_path, monkeypatch):
     monkeypatch.setattr(four_bit.FourBitFormat, "suits", lambda _: True)
-    assert trial_step.trial_step(NodeConfig(device="cpu"), tmp_path / "sound")[1:] == ["nf4"]
+    assert trial_step.trial_step(NodeConfig(device="cpu"), tmp_path)[1:] == ["nf4"]
     real = four_bit._decode
     monkeypatch.setattr(four_bit, "_decode", lambda *arguments: real(*arguments) / 0)
     with pytest.raises(GossamerError):
-        trial_step.trial_step(NodeConfig(device="cpu"), tmp_path / "broken")
+        trial_step.trial_step(NodeConfig(device="cpu"), tmp_path)

@@ -21,7 +21,11 @@ from tests.cli.commands.starts import record_starts
 from tests.compatibility import killing
 from tests.training import private_runs
 
-pytestmark = [pytest.mark.system, pytest.mark.skipif(sys.platform != "linux", reason="it forks")]
+pytestmark = [
+    pytest.mark.system,
+    pytest.mark.usefixtures("preloaded"),
+    pytest.mark.skipif(sys.platform != "linux", reason="it forks"),
+]
 
 UNPINNED = parse_run_spec(private_runs.SPEC)
 SPEC = replace(UNPINNED, model=replace(UNPINNED.model, files="a" * 64, files_bytes=1, parameters=1000))

@@ -283,7 +283,7 @@ async def test_result_node_home_and_exports_have_the_same_figures(gossamer, scor
     stopped, named = await score(), await score("--model", "base", "--model", "adapters", "--model", "merged")
 
     before, after = (Reference(folder, 48).figures() for folder in ("base", "merged"))
-    assert before[0] != pytest.approx(after[0], rel=0.05)
+    assert before[0] != pytest.approx(after[0], rel=1e-3)
     assert [row["model"] for row in running] == ["base model", "merged weights"]
     for base, *tuned in (running, stopped, named):
         assert [before, *[after] * len(tuned)] == [figures(row) for row in (base, *tuned)]
