@@ -47,7 +47,7 @@ class Compilation:
 
     def summed_loss(self, logits: Tensor, targets: Tensor) -> Tensor:
         """One graph serves any number of targets, which depends on the documents."""
-        if not self.is_on:
+        if not self.is_on or targets.dim() == logits.dim():
             return summed_loss(logits, targets)
         rows = [logits.flatten(0, -2), targets.flatten()]
         for each in rows:

@@ -202,9 +202,10 @@ class LanguageTask(TunedModel):
 
 
 def packed_batch(packed: PackedSequences, device: torch.device) -> Batch:
-    mask = _rounded_up(packed.targets != IGNORE_INDEX, shape_multiple(device))
+    """The targets may have a third axis of draws, as those of the replay do."""
+    mask = _rounded_up(np.atleast_3d(packed.targets)[..., 0] != IGNORE_INDEX, shape_multiple(device))
     targets, indices = packed.targets, None
-    if mask.mean() < SPARSE_LOGITS_BELOW:
+    if mask.mean() < SPARSE_LOGITS_BELOW or targets.ndim == 3:
         targets = targets[mask]
         indices = on_device(mask.ravel().nonzero()[0], device)
     tokens, positions = (on_device(part, device).long() for part in packed[:2])

@@ -46,6 +46,9 @@ def chunk_tokens(vocabulary: int, *, is_trained: bool = False) -> int:
 
 
 def summed_loss(logits: Tensor, targets: Tensor) -> Tensor:
+    """``targets`` (N, K) for logits (N, V) are several draws for each token, whose losses are averaged."""
+    if targets.dim() == logits.dim():
+        return -(logits.float().log_softmax(1).gather(1, targets.clamp(min=0)) * (targets >= 0)).mean(1).sum()
     return F.cross_entropy(
         logits.flatten(0, -2).float(), targets.flatten(), ignore_index=IGNORE_INDEX, reduction="sum"
     )
@@ -94,11 +97,12 @@ def accumulate_gradient(
     if head is None:
         return backward(loss_of(autocast(model, inputs), targets))
     hidden_ND = autocast(model, inputs._replace(skips_head=True)).flatten(0, -2)
-    if precision.dtype is None and _suits_torch(head):
-        return backward(_torch_loss(head, hidden_ND, targets.flatten(), size))
+    targets = _by_token(batch)
+    if precision.dtype is None and _suits_torch(head) and targets.dim() == 1:
+        return backward(_torch_loss(head, hidden_ND, targets, size))
     loss = torch.zeros((), device=hidden_ND.device)
     gradient_ND = torch.empty_like(hidden_ND)
-    chunks = (torch.split(tensor, size) for tensor in (hidden_ND.detach(), targets.flatten(), gradient_ND))
+    chunks = (torch.split(tensor, size) for tensor in (hidden_ND.detach(), targets, gradient_ND))
     for hidden, chunk_targets, gradient in zip(*chunks, strict=True):
         leaf = hidden.detach().requires_grad_()
         loss += backward(loss_of(autocast(head.logits, leaf), chunk_targets))
@@ -113,19 +117,23 @@ def _call_with(model: nn.Module, weights: dict[str, Tensor], inputs: Any) -> Ten
     return outputs
 
 
+def _by_token(batch: Batch) -> Tensor:
+    return batch[1].flatten() if getattr(batch[0], "logit_indices", None) is None else batch[1]
+
+
 def _chunking(model: Any, batch: Batch, *, is_training: bool) -> tuple[OutputHead | None, int]:
     """Return the model's head and the tokens per chunk. The head is None if the batch is processed whole."""
-    inputs, targets = batch
+    inputs, tokens = batch[0], len(_by_token(batch))
     layer = model.get_output_embeddings() if isinstance(inputs, PackedInputs) else None
     if not isinstance(layer, nn.Linear):
         return None, 0
     is_trained = is_training and layer.weight.requires_grad
     size = chunk_tokens(layer.out_features, is_trained=is_trained)
-    has_many_logits = is_trained and targets.numel() * layer.out_features > TRAINED_LOGITS_MIN
-    chunks = math.ceil(targets.numel() / size)
+    has_many_logits = is_trained and tokens * layer.out_features > TRAINED_LOGITS_MIN
+    chunks = math.ceil(tokens / size)
     if chunks <= 1 and not has_many_logits:
         return None, 0
-    return output_head_of(model), math.ceil(targets.numel() / chunks)
+    return output_head_of(model), math.ceil(tokens / chunks)
 
 
 def _suits_torch(head: OutputHead) -> bool:

@@ -6,7 +6,7 @@ from typing import NamedTuple
 from gossamer.training.spec.models import HuggingFaceSpec
 from gossamer.training.spec.run_spec import RunSpec
 
-WEIGHT = 3.0
+WEIGHT = 6.0
 """A replayed token counts this many times in the loss, which costs less time than replaying more."""
 TIME_SHARE = 0.1
 """Writing takes at most this much of the time of a member's steps."""

@@ -1,7 +1,7 @@
 """Stores what the untrained model has written, as packed sequences in one file for each batch of texts.
 
-Beside each token are several draws from the model's plain distribution of the next one. Each use of a sequence picks
-its targets from them anew, so repetition teaches the model's probabilities instead of the one text.
+Beside each token are several draws from the model's plain distribution of the next one. All of them are its targets,
+so repetition teaches the model's probabilities instead of the one text.
 
 Shape suffixes: R sequences, T tokens, K draws.
 """
@@ -81,9 +81,7 @@ class Pool:
             tokens_1T, positions_1T, draws_1TK = (
                 file.get_slice(name)[row : row + 1] for name in ("tokens", "positions", "draws")
             )
-        picks_1T1 = np.random.default_rng(rng.getrandbits(64)).integers(DRAWS, size=(1, self.context, 1))
-        targets_1T = np.take_along_axis(draws_1TK, picks_1T1, 2)[..., 0].astype(np.int64)
-        return PackedSequences(tokens_1T, positions_1T, targets_1T)
+        return PackedSequences(tokens_1T, positions_1T, draws_1TK.astype(np.int64))
 
     def _path(self, number: int) -> Path:
         return self._folder / f"texts-{number}.safetensors"

@@ -29,22 +29,21 @@ class Writer:
         self._pool = pool
         self._seed = seed
         self._clock = clock
-        self._texts = ROWS_MAX
-        """The most at once."""
+        self._texts = self._texts_max = ROWS_MAX
 
     def passes(self, seconds_max: float) -> Iterator[None]:
         """Add a batch of texts, one pass per item. If that fails for good, the run goes on with those that it has."""
-        while self._texts:
+        while self._texts_max:
             try:
                 yield from self._write(seconds_max)
                 return
             except (RuntimeError, MemoryError) as error:
                 if not is_out_of_memory(error):
                     raise
-                self._texts //= 2
+                self._texts = self._texts_max = self._texts // 2
                 log.warning("out of memory: writing fewer texts at once for the replay", texts=self._texts)
             except (GossamerError, OSError) as error:
-                self._texts = 0
+                self._texts_max = 0
                 log.warning("cannot write more texts for the replay", reason=str(error))
 
     @cached_property
@@ -58,7 +57,7 @@ class Writer:
         rng = random.Random(b"%b%d" % (self._seed, self._pool.batches))
         decoder, length = Decoder(without_adapters(self._tuned.model)), min(self._pool.context, LENGTH_MAX)
         fitting = TEXTS_ON_CPU if decoder.device.type == "cpu" else decoder.rows_in_memory(length)
-        self._texts = min(self._texts, fitting)
+        self._texts = min(self._texts_max, fitting)
         scripts = self._scripts.sample(self._texts, rng)
         texts = Lockstep(decoder, scripts, self._scripts.sampling, seed=rng.getrandbits(63), draws=DRAWS)
         if texts.shared >= length:

@@ -160,13 +160,13 @@ class Trial:
         outcomes = check.outcomes(trainer.layout.views(trainer.read()))
         return f"{text}; {drift(trainer, check)}; {outcomes.count('ends')} of {len(outcomes)} answers end"
 
-    def chat_check(self) -> ChatCheck | None:
+    def chat_check(self, questions: int) -> ChatCheck | None:
         task = self.untrained.task
         assert isinstance(task, LanguageTask)
         if not task.chats:
             return None
         with closing(ChatFormat(task.described)) as chat_format:
-            return ChatCheck(chat_format, task.model, QUESTIONS)
+            return ChatCheck(chat_format, task.model, QUESTIONS[:questions])
 
 
 @torch.inference_mode()
@@ -188,6 +188,7 @@ def main(argv: Sequence[str] | None = None) -> None:
     parser.add_argument("--model", choices=MODELS, default="SmolLM2-135M-Instruct")
     parser.add_argument("--languages", nargs="+", default=["cs", "it"], help="the defaults were chosen on cs")
     parser.add_argument("--steps", type=int, default=60)
+    parser.add_argument("--questions", type=int, default=len(QUESTIONS))
     parser.add_argument("--seed", type=int, default=1)
     parser.add_argument("--alone", action="store_true", help="train only on the replay")
     arguments = parser.parse_args(argv)
@@ -196,7 +197,7 @@ def main(argv: Sequence[str] | None = None) -> None:
         each: Trial(MODELS[arguments.model], each, arguments.steps, arguments.seed)
         for each in arguments.languages
     }
-    check, equal_steps = next(iter(trials.values())).chat_check(), {}
+    check, equal_steps = next(iter(trials.values())).chat_check(arguments.questions), {}
     if arguments.alone and check:
         print(drift(next(iter(trials.values())).with_replay_alone(), check))
         return
@@ -209,11 +210,8 @@ def main(argv: Sequence[str] | None = None) -> None:
         )
     for language, trial in reversed(trials.items()):
         trainer, seconds = trial.without_replay(equal_steps[language])
-        print(
-            f"{language}, without, {trainer.tokens:,} tokens in {seconds:.0f} s: {trial.figures(trainer, None)}"
-        )
-        if check:
-            print(f"{language}, without: {trial.figures(trainer, check)}")
+        figures = trial.figures(trainer, check)
+        print(f"{language}, without, {trainer.tokens:,} tokens in {seconds:.0f} s: {figures}")
 
 
 if __name__ == "__main__":

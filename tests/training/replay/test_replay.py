@@ -27,6 +27,7 @@ from gossamer.training.replay.replay import Replay
 from gossamer.training.replay.scripts import Chats
 from gossamer.training.replay.topics import QUESTION_OPENINGS
 from gossamer.training.spec.token_rows import pack_rows
+from tests.devices.runs import relative_error
 from tests.node.result.tuned_runs import save_base
 from tests.training.data_files import write_stories
 from tests.training.inner.language_tasks import merging_spec
@@ -202,7 +203,23 @@ def test_the_targets_of_a_stored_text_follow_the_model_s_probabilities(folder):
     assert (tokens == [7, 8, 9]).all()
     assert (targets[:, :2] == IGNORE_INDEX).all()
     expected = model(input_ids=torch.tensor([[7, 8, 9]])).logits[0, -1].softmax(0).detach().numpy()
-    assert np.abs(np.bincount(targets[:, 2], minlength=len(expected)) / 2000 - expected).max() < 0.04
+    assert np.abs(np.bincount(targets[:, 2].ravel(), minlength=len(expected)) / 16000 - expected).max() < 0.01
+
+
+@pytest.mark.parametrize("chunk_tokens", [4, 1000])
+def test_the_gradient_of_a_replayed_sequence_is_the_mean_over_its_draws(folder, monkeypatch, chunk_tokens):
+    def gradient_for(targets):
+        trainer._gradient.zero_()
+        batch = trainer.task.as_batch(sequence._replace(targets=targets))
+        trainer._objective.backward(batch, torch.tensor(1.0))
+        return trainer._gradient.clone()
+
+    run = Run(folder)
+    run.take(3)
+    trainer, sequence = run.trainer, run.trainer.replay.pool.sample(random.Random(0))
+    monkeypatch.setattr("gossamer.training.inner.loss.chunk_tokens", lambda *_, **__: chunk_tokens)
+    single = [gradient_for(each.copy()) for each in np.moveaxis(sequence.targets, 2, 0)]
+    assert relative_error(gradient_for(sequence.targets), torch.stack(single).mean(0)) < 1e-3
 
 
 def scripted(script, chat_format, replies):
