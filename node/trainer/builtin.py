@@ -13,6 +13,7 @@ from gossamer.common.errors import GossamerError
 from gossamer.common.system.processes import lower_priority
 from gossamer.node.base.random_base import redraw_base
 from gossamer.node.heap import keep_freed_memory
+from gossamer.node.model.requests import MeasureLoss
 from gossamer.node.model.service import ModelService
 from gossamer.node.trainer import protocol
 from gossamer.node.trainer.building import TrainerBuilder
@@ -70,7 +71,12 @@ class TrainerServer:
             if (job := endpoint.next_job()) and isinstance(job.command, protocol.Read):
                 self._read(job, job.command)
             elif job:
+                began_s = time.perf_counter()
                 self._answer(job)
+                if isinstance(job.command, protocol.UseModel) and isinstance(
+                    job.command.request, MeasureLoss
+                ):
+                    self._stepped_s += time.perf_counter() - began_s  # It does not make this member slower.
             elif self._may_step() and not self.trainer.has_data():
                 self._wait_for_data()
             elif self._may_step():

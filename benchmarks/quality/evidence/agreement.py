@@ -17,6 +17,7 @@ from pathlib import Path
 
 from benchmarks.quality.evidence.generated_pairs import swapped_endings
 from benchmarks.quality.language.texts import corpus
+from gossamer.training.data.evaluation.pairs import read_pairs
 
 LANGUAGE = "it"
 LONG_DOCUMENT_PARTS = 6
@@ -35,6 +36,13 @@ PAIR_TASK = {
 }
 
 
+def counted_pairs(documents: Sequence[str], folder: Path) -> list[tuple[str, str]]:
+    """Return the generated pairs as ``eval`` reads them, because lm-eval would count a repeated one again."""
+    records = ({"right": right, "wrong": wrong} for right, wrong in swapped_endings(documents))
+    (file := folder / "generated.jsonl").write_text("\n".join(map(json.dumps, records)), encoding="utf-8")
+    return read_pairs(file).pairs
+
+
 def first_bytes(texts: Sequence[str], size: int) -> list[str]:
     sizes = accumulate((len(each.encode()) for each in texts), initial=0)
     return [text for text, before in zip(texts, sizes, strict=False) if before < size]
@@ -47,7 +55,9 @@ def write_cases(folder: Path, size: int, pairs: int) -> None:
     cases = {
         "short": [{"text": each} for each in first_bytes("".join(documents).splitlines(), size)],
         "long": [{"text": each} for each in first_bytes(long, size)],
-        "pairs": [{"sen": right, "wrong_sen": wrong} for right, wrong in swapped_endings(documents)[:pairs]],
+        "pairs": [
+            {"sen": right, "wrong_sen": wrong} for right, wrong in counted_pairs(documents, folder)[:pairs]
+        ],
     }
     for name, records in cases.items():
         file = folder / f"{name}.jsonl"
