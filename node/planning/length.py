@@ -166,7 +166,7 @@ class Length:
 
     def with_held_out_for(self, tokens: int) -> Length:
         """The result takes several passes over the held-out text, which should not outlast a run of ``tokens``."""
-        data, most = self.spec.data, max(HELD_OUT_BYTES_MIN, tokens // 2)
+        data, most = self.spec.data, max(HELD_OUT_BYTES_MIN, tokens // 4)
         if isinstance(data, NpzDataSpec) or not most < data.held_out_bytes < HELD_OUT_BYTES_MAX:
             return self  # The maximum stands for a share that the user has chosen.
         data = msgspec.structs.replace(data, held_out_bytes=most)

@@ -22,7 +22,7 @@ type Tokens = NDArray[np.int64]
 
 GRAPH_PASSES_MIN, GRAPH_PASSES_MAX = 16, 1024
 """Fewer would not repay the recording. Every pass reads the whole cache, so a longer text gets a new one."""
-PLAIN_ROWS, ROWS_MULTIPLE, ROWS_MAX = 32, 8, 256
+PLAIN_ROWS, ROWS_MULTIPLE, ROWS_MAX = 40, 8, 256
 MEMORY_SHARE = 0.75
 """The rest of the free memory is for the evaluations and merges between two passes."""
 LOGITS_COPIES = 8

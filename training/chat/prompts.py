@@ -194,7 +194,7 @@ class ChatFormat:
             if self._tokens(messages, think) == tokens:
                 raise ChatError(
                     "the model's chat template leaves out the question",
-                    why="it may expect a list of parts, as the templates of vision models do, instead of text",
+                    why="the prompt is the same whatever is asked",
                     fix=[
                         "correct the model's chat_template.jinja",
                         "or do without it: gossamer sample --raw TEXT",

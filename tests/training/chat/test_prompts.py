@@ -55,9 +55,16 @@ def test_impossible_requests_are_explained(chat_format):
     assert "without a system prompt" in refused.value.fix
 
 
-def test_a_template_that_leaves_out_the_question_is_refused(tmp_path):
+def test_a_template_that_expects_parts_gets_them(tmp_path):
     parts = "{% for m in messages %}{{ m.role }}{% for part in m.content %}{{ part.text }}{% endfor %}{% endfor %}"
     save_model(tmp_path, "llama", chat=parts)
+    with closing(ChatFormat(Pretrained.read(tmp_path))) as chat_format:
+        prompt = chat_format.prompt(turns(["Where?"]), context=99, max_tokens=None)
+    assert chat_format.tokenizer.decode(prompt.tokens) == "userWhere?"
+
+
+def test_a_template_that_leaves_out_the_question_is_refused(tmp_path):
+    save_model(tmp_path, "llama", chat="{% for m in messages %}{{ m.role }}{% endfor %}")
     with closing(ChatFormat(Pretrained.read(tmp_path))) as chat_format:
         with pytest.raises(ChatError, match="leaves out the question"):
             chat_format.prompt(turns(["Where?"]), context=99, max_tokens=None)

@@ -93,7 +93,8 @@ class ConversationFormatter:
 
     def text(self, conversation: Conversation, *, prompt: bool) -> Rendered:
         options, _ = self._options(conversation)
-        text = self._text(conversation.messages, prompt, options, _size_limit(conversation))
+        messages = [*map(_in_parts, conversation.messages)] if self._needs_parts else conversation.messages
+        text = self._text(messages, prompt, options, _size_limit(conversation))
         return Rendered([Sample(text, [])])
 
     def format(self, conversation: Conversation) -> Rendered | Refusal:
@@ -221,6 +222,14 @@ class ConversationFormatter:
         return texts[0]
 
     @functools.cached_property
+    def _needs_parts(self) -> bool:
+        """The templates of some vision models write only content that is a list of parts."""
+        question = str(QUESTION.content)
+        if question in (plain := self._probe(QUESTION)) or not plain:
+            return False
+        return question in self._probe(_in_parts(QUESTION))
+
+    @functools.cached_property
     def _probe_tools(self) -> list[dict[str, Any]] | None:
         """A tool definition if the template cannot do without one, as some that are named ``tool_use``."""
         try:
@@ -334,6 +343,11 @@ def _as_dict(message: ChatMessage, form: _CallFormat) -> dict[str, Any]:
         for call, written in zip(message.tool_calls, fields.get("tool_calls", ()), strict=True):
             written["function"]["arguments"] = call.arguments
     return fields
+
+
+def _in_parts(message: ChatMessage) -> ChatMessage:
+    parts: Any = [{"type": "text", "text": message.content or ""}]
+    return message._replace(content=parts)
 
 
 def _size_limit(conversation: Conversation) -> int:
