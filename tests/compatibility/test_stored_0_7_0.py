@@ -113,12 +113,12 @@ def test_a_taught_model_keeps_all_that_it_trains_with(unpack, ask, resume, name,
     assert trainer.task.base_precision == precision
     pairs = [tuple(line.split("\t")) for line in Path("pairs.tsv").read_text().splitlines()[1:]]
     assert trainer.task.pairs == pairs
-    pool = load_file(folder_of(name) / "replay" / "0.safetensors")["tokens"]
-    assert trainer.replay.pool.tokens == pool.numel() > 0
-    replayed = [each for step in range(10) for each in trainer.replay.sequences(step)]
-    assert replayed
-    assert all(each.tokens[0].tolist() in pool.tolist() for each in replayed)
+    sharpened = folder_of(name) / "replay" / "0.safetensors"
+    assert (sharpened.exists(), trainer.replay.pool.tokens) == (True, 0)
     assert_trains_on(trainer)
+    trainer.run_slice(3)  # Writing begins once two steps have been timed.
+    assert [each for step in range(10) for each in trainer.replay.sequences(step)]
+    assert not sharpened.exists(), "the replay's texts were written again"
 
 
 @pytest.mark.parametrize("name", ["public-a", "public-b"])
