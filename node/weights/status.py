@@ -21,6 +21,7 @@ from gossamer.node.estimates.time_remaining import (
 from gossamer.node.peers.heartbeat_fields import is_keeper
 from gossamer.node.progress.data_sharing import own_reading
 from gossamer.node.status import NodeStatus, PeerStatus, Phase
+from gossamer.node.weights.merging.tracker import final_losses
 from gossamer.node.weights.mode import WeightsMode
 from gossamer.node.weights.pacing.adaptive import AdaptivePace
 
@@ -152,7 +153,7 @@ def remaining_s(mode: WeightsMode, held_out_bytes: int | None) -> float | None:
     members, spec = node.forecasts(), node.spec
     if not members or node.phase not in (Phase.TRAINING, Phase.MERGING):
         return None
-    evaluations = sum(loss in node.options.measures for loss in ("own", "merged"))
+    evaluations = len(final_losses(node.options.measures, is_alone=len(members) == 1))
     closing_s = recorder.closing_s(evaluations)
     if closing_s is None:
         closing_s = evaluations * evaluation_steps(spec, held_out_bytes or 0) / members[0].steps_per_s

@@ -6,7 +6,7 @@ restarts. It assumes that adoptions arrive oldest first, each after the live wei
 
 import contextlib
 import math
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Container
 from typing import Any
 
 import structlog
@@ -42,6 +42,12 @@ WAIT_LOGGED_EVERY_S = 15.0
 """The first reminder comes before a user would think that the node hangs."""
 ADAPTIVE_LOGGED_EVERY_S = 30.0
 """Frequent merges would otherwise flood the log."""
+
+
+def final_losses(measures: Container[str], *, is_alone: bool) -> list[str]:
+    """Return what the final merge measures. A lone member's own weights are the merged ones, apart from compression."""
+    losses = [loss for loss in ("own", "merged") if loss in measures]
+    return losses[-1:] if is_alone else losses
 
 
 class MergeTracker:
@@ -281,9 +287,8 @@ class MergeTracker:
         weights = await self._trainer.in_background(
             lambda: self._hasher.digest(adoption.state.weights_by_partition(), adoption.record.results)
         )
-        # A lone member's own weights are the merged ones, apart from compression.
-        is_alone = [*contributors] == [self._host.local]
-        skips_own = is_alone and self._evaluator is not None and "merged" in self._evaluator.measures
+        measures = self._evaluator.measures if self._evaluator else ()
+        skips_own = "own" not in final_losses(measures, is_alone=[*contributors] == [self._host.local])
         return MergeReport(
             record=adoption.record_hash.hex(),
             height=adoption.record.height,

@@ -40,7 +40,7 @@ def test_models_are_compared_without_their_weights(gossamer):
 
     plain, fitted, missing = json.loads(gossamer(*command, "--json").out)["models"]
     assert plain["tokens"] > 4 * fitted["tokens"] > 4 * 600 * 9
-    assert plain["duration_s"] > 4 * fitted["duration_s"]
+    assert plain["duration_s"] > 1.5 * fitted["duration_s"]  # Measuring the result takes both equally long.
     assert fitted["member_needs_bytes"]["ram"] > plain["member_needs_bytes"]["ram"]
     assert "missing" in missing["error"]
     header, _, second, error, _ = gossamer(*command).out.splitlines()

@@ -64,6 +64,7 @@ def test_every_option_is_repeated_in_the_command_for_the_real_run():
         "--traffic": "none",
         "--held-out": "0",
         "--language": "cy",
+        "--pair-columns": "right=A,wrong=B",
         "--learning-rate": "0.001",
         "--steward": Identity.generate().peer,
     }
