@@ -84,7 +84,11 @@ def test_a_language_run_shows_what_was_learned_and_kept_also_after_a_pause_at_it
 
         page.wait_for_selector(".examples button")
         labels = page.locator(".figures dt").all_inner_texts()
-        assert labels[1:] == ["bits per byte on general text", "answers that end, of 24"]
+        assert labels[1:] == [
+            "bits per byte on general text",
+            "answers that end, of 24",
+            "answers in the taught language that end, of 16",
+        ]
         assert (
             page.locator(".examples button").first.evaluate("each => getComputedStyle(each).direction")
             == "rtl"
