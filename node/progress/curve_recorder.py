@@ -66,7 +66,6 @@ class CurveRecorder:
         self._any_evaluator = evaluator
         self._sample: SampleFacts | None = None
         self._sampled_from = ""
-        self._initial: Tensor | None = None
         self._lock = trio.Lock()
         """Held while measuring or using the files."""
         self._merges_in, self._merges_out = trio.open_memory_channel[AdoptedMerge](0)
@@ -92,27 +91,17 @@ class CurveRecorder:
         self.curve = await read_curve(self._disk)
         await self.seen.restore()
 
-    async def begin(self, is_untrained: Callable[[], bool], initial: ModelOuterState | None = None) -> None:
-        """Choose the sample and measure the initial model, if the live weights still are that. Call before training.
-
-        If the ``initial`` state is given, that waits until the first merge is measured.
-        """
+    async def begin(self, is_untrained: Callable[[], bool]) -> None:
+        """Choose the sample and measure the initial model, if the live weights still are that. Call before training."""
         if not self._evaluator:
             return
         async with self._lock:
             await self._prepare()
             if "start" in self._evaluator.measures and is_untrained() and not self.curve.points:
-                if initial is None:
-                    await self._add_start(None, is_untrained)  # A merge may arrive in the meantime.
-                else:
-                    self._initial = await self._trainer.in_background(partial(_flat_weights, initial))
-
-    async def _add_start(self, weights: Tensor | None, is_valid: Callable[[], bool] = lambda: True) -> None:
-        measurement, seconds = await self._measure(weights, step=0, height=0)
-        self.budget.expect(seconds)
-        self._initial = None
-        if is_valid():
-            await self._save(self.curve.with_point(measurement))
+                measurement, seconds = await self._measure(None, step=0, height=0)
+                self.budget.expect(seconds)
+                if is_untrained():  # A merge may have arrived in the meantime.
+                    await self._save(self.curve.with_point(measurement))
 
     def trained(self, seconds: float) -> None:
         """Record that a slice of inner steps has just ended."""
@@ -130,7 +119,7 @@ class CurveRecorder:
 
     def offer(self, merge: AdoptedMerge) -> None:
         """Start measuring ``merge`` in the background if a point is due."""
-        is_due = is_point_due(self.curve, self.budget, merge.step) or self._initial is not None
+        is_due = is_point_due(self.curve, self.budget, merge.step)
         # Any point may be the best so far, whose weights are written.
         rest_s = self._writes.best_merge_interval_s(best_merge_writes(4 * self._trainer.size.values))
         is_due &= trio.current_time() >= self._best_written_s + rest_s
@@ -249,8 +238,6 @@ class CurveRecorder:
             await self._prepare()
             weights = await self._trainer.in_background(partial(_flat_weights, merge.state))
             del merge  # The next merge replaces the outer state, which is twice the size of the weights.
-            if self._initial is not None:
-                await self._add_start(self._initial)
             # After a restart, the step may be lower than at the last point.
             step = max(step, self.curve.last_step)
             measurement, seconds = await self._measure(weights, step=step, height=report.height)

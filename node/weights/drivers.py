@@ -68,14 +68,11 @@ class BuiltinDriver:
             if self._node.is_stopping:
                 return
         mode, host = self._mode, self._mode.merge_host
-        # With adapters, the untrained model stays at hand, so nothing is measured before the first step.
+        # With adapters, the untrained model stays at hand, so its loss on all held-out data can wait.
         has_adapters = bool(self._node.spec.lora)
         if mode.is_pretrained() and host.progress.based_on == host.genesis and not has_adapters:
             await mode.merges.measure_start()
-        await mode.recorder.begin(
-            lambda: mode.trainer.step == 0 and mode.merger.head_record is None,
-            host.state if has_adapters else None,
-        )
+        await mode.recorder.begin(lambda: mode.trainer.step == 0 and mode.merger.head_record is None)
         slice_steps = 1
         # No step may follow the last checkpoint.
         while not self._node.is_stopping:

@@ -24,10 +24,7 @@ def failures_of(seed):
 
 
 @pytest.mark.parametrize("seed", SEEDS, ids=[text.replace(" ", "-") for text in SEEDS.values()])
-def test_seed_passes(seed, request):
-    if seed == 65046:
-        reason = "open fault: this world loses 26 of 182 steps, which is over the limit"
-        request.applymarker(pytest.mark.xfail(reason=reason, raises=AssertionError))
+def test_seed_passes(seed):
     assert failures_of(seed) == []
 
 

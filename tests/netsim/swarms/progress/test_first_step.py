@@ -1,4 +1,4 @@
-"""A member that trains adapters measures nothing before its first step, and still learns its initial loss."""
+"""A member that trains adapters measures only the curve's sample before its first step."""
 
 import random
 
@@ -12,7 +12,7 @@ from gossamer.training.inner import evaluation
 from tests.devices.runs import make_run
 
 
-async def test_the_initial_weights_are_measured_after_the_first_step(tmp_path, monkeypatch, autojump_clock):
+async def test_only_the_sample_is_measured_before_the_first_step(tmp_path, monkeypatch, autojump_clock):
     run = await trio.to_thread.run_sync(make_run, tmp_path)
     trainer, steps = run.trainer("cpu"), []
     initial = [piece(None) for piece in trainer.held_out_sample().pieces]
@@ -35,7 +35,7 @@ async def test_the_initial_weights_are_measured_after_the_first_step(tmp_path, m
         first, *_, last = node.mode.recorder.curve.points
         merge = node.mode.merges.last
         nursery.cancel_scope.cancel()
-    assert min(steps) > 0
+    assert steps.count(0) == len(initial)
     assert (first.step, first.loss) == (
         0,
         pytest.approx(float(sum(map(sum, initial))) / sum(map(len, initial))),
