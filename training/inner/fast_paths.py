@@ -4,11 +4,12 @@ The layers are checked in a small model with random weights. In the real one the
 hide faults, and the weights may be streamed.
 """
 
+import copy
 import importlib.util
 import sys
 from collections.abc import Callable
 from dataclasses import dataclass
-from functools import partial
+from functools import cache, partial
 from typing import Any
 
 import structlog
@@ -62,12 +63,10 @@ def checked_fast_paths(model: Any, precision: MixedPrecision) -> list[FastLayer]
     if precision.dtype == "bf16" and weight.requires_grad and suits_bf16_stream(model):
         use_bf16_stream(model)
         weight = weight.new_empty(0, dtype=torch.bfloat16)  # The self-tests get such inputs too.
-    passed = []
+    passed, plain = [], cache(partial(_small_step, None, weight, precision, has_adapters))
     for layer in FAST_LAYERS:
         if (has_adapters or not layer.needs_adapters) and any(map(layer.suits, model.modules())):
-            fast, plain = (
-                partial(_small_step, each, weight, precision, has_adapters) for each in (layer, None)
-            )
+            fast = partial(_small_step, layer, weight, precision, has_adapters)
             if reason := agreement.disagreement(fast, plain, dtype):
                 log.warning(
                     f"the fast path for {layer.name} failed its self-test: training without it", reason=reason
@@ -104,7 +103,8 @@ def _small_step(
     )
 
 
-def _small_model(like: Tensor, has_adapters: bool) -> nn.Module:
+@cache
+def _small_skeleton(has_adapters: bool) -> nn.Module:
     llama = huggingface.llama_layers()
     config = llama.LlamaConfig(hidden_size=WIDTH, intermediate_size=INNER_WIDTH, num_attention_heads=1)
     with torch.device("meta"):
@@ -112,6 +112,11 @@ def _small_model(like: Tensor, has_adapters: bool) -> nn.Module:
         linear = {path: each for path, each in model.named_modules() if isinstance(each, nn.Linear)}
         if has_adapters:
             lora.inject_adapters(model, LoraSpec(), linear)
+    return model
+
+
+def _small_model(like: Tensor, has_adapters: bool) -> nn.Module:
+    model = copy.deepcopy(_small_skeleton(has_adapters))
     for seed, (name, each) in enumerate(list(model.named_parameters()), start=2):
         values = agreement.sample(*each.shape, seed=seed) * (each.shape[-1] ** -0.5 if each.dim() == 2 else 1)
         values = values.to(like.device, torch.float32 if each.requires_grad else like.dtype)

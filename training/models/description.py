@@ -151,7 +151,7 @@ def _adjustable_positions(fields: dict[str, Any], context: int) -> int | None:
 
 
 def _skeleton(fields: dict[str, Any]) -> Any:
-    return huggingface.build(as_json(fields), torch.device("meta"))
+    return huggingface.skeleton_of(as_json(fields))
 
 
 def _shapes(model: Any) -> list[torch.Size]:

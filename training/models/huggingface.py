@@ -9,6 +9,7 @@ variables are deliberately not set, because ``node.downloads.hub`` downloads wit
 """
 
 import contextlib
+import functools
 import importlib
 import inspect
 import json
@@ -61,7 +62,7 @@ class ModelInfo:
     trainable_positions: int | None
     """The limit for a run. It is higher if an export from scratch declares only the context that it has seen."""
     skeleton: Any = field(repr=False, compare=False)
-    """The model on the ``meta`` device."""
+    """See ``skeleton_of``."""
 
     def trained(self, adapters: LoraSpec | UnsetType, *, freeze_towers: bool = False) -> int:
         """Return the adapters' parameter count, or the model's without any. Raises PretrainedError for bad targets."""
@@ -94,7 +95,7 @@ def inspect_config(config: str, context: int) -> ModelInfo:
     Raises PretrainedError if the model is not a causal language model, needs remote code, has an unknown
     architecture or quantization, or does not support that context length.
     """
-    model = build(canonical_config(config, "the config of this model"), torch.device("meta"))
+    model = skeleton_of(canonical_config(config, "the config of this model"))
     if stored := stored_format(config):
         _check_quantized(model, stored.dtype)
     fields = model.config.get_text_config()
@@ -129,6 +130,12 @@ def _check_quantized(model: Any, dtype: BaseDtype) -> None:
             why="bitsandbytes stores the weights of its Conv1D layers transposed",
             fix=f"choose the unquantized model, and set base_precision = {kind.setting} in config.toml",
         )
+
+
+@functools.lru_cache(maxsize=8)
+def skeleton_of(config: str) -> Any:
+    """Return the model on the ``meta`` device. All callers share it, and must not change it."""
+    return build(config, torch.device("meta"))
 
 
 def build(config: str, device: torch.device) -> Any:

@@ -296,7 +296,7 @@ class Pretrained:
 
     def shapes(self) -> Shapes:
         """Return the parameter shapes by name, listing tied parameters once. Raises PretrainedError."""
-        return shapes_of(huggingface.build(self.config, torch.device("meta")))
+        return shapes_of(huggingface.skeleton_of(self.config))
 
     def check(self, *, parameters: int, context: int) -> None:
         """Raise PretrainedError unless the model matches ``parameters``, ``context`` and its tokenizer."""

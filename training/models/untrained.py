@@ -36,7 +36,7 @@ def untrained_config(config: str) -> str:
     if fault := invalid_size(fields):
         raise faulty_config(fault)
     # The inherited padding id may lie beyond a new vocabulary.
-    model = huggingface.build(as_json(fields | {"pad_token_id": 0}), torch.device("meta"))
+    model = huggingface.skeleton_of(as_json(fields | {"pad_token_id": 0}))
     refusal = f"{type(model).__name__} cannot be trained from scratch"
     if any("expert" in name or "router" in name for name, _ in model.named_parameters()):
         raise PretrainedError(

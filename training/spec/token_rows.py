@@ -12,6 +12,11 @@ BITMAP_BYTES_MAX = 1 << 18
 
 
 def pack_rows(ids: Collection[int]) -> str:
+    return _packed(tuple(ids))
+
+
+@functools.lru_cache(maxsize=16)  # The planner tries the same few sets many times.
+def _packed(ids: tuple[int, ...]) -> str:
     bitmap = bytearray(max(ids) // 8 + 1)
     for each in ids:
         bitmap[each // 8] |= 1 << each % 8

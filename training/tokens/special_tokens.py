@@ -4,7 +4,6 @@ from collections.abc import Sequence
 from contextlib import closing
 from pathlib import Path
 
-import torch
 from msgspec import UNSET
 from msgspec.structs import replace
 
@@ -50,7 +49,7 @@ def with_untrained_tokens(spec: RunSpec, pretrained: Pretrained, folder: Path) -
     assert isinstance(model, HuggingFaceSpec)
     if model.lora is UNSET or model.lora.train_tokens == () or spec.one_byte:
         return spec
-    if not supports_deltas(huggingface.build(pretrained.config, torch.device("meta"))):
+    if not supports_deltas(huggingface.skeleton_of(pretrained.config)):
         return spec
     with closing(ModelEncoder(pretrained)) as encoder:
         found = _untrained(spec, encoder, EmbeddingRows(pretrained.config, pretrained.weights_in(folder)))

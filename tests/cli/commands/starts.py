@@ -10,6 +10,8 @@ from gossamer.cli.commands import launch
 from gossamer.node.home.config import NodeConfig
 from gossamer.node.home.disk import LocalDisk
 from gossamer.node.home.folder import SPEC_FILE
+from gossamer.node.planning import length
+from gossamer.node.planning.step_time import StepTime
 from gossamer.node.runs.past_runs import past_run
 from gossamer.training.devices.selection import DeviceError
 from gossamer.training.spec.run_spec import RunSpec, canonical_bytes, run_id
@@ -52,3 +54,13 @@ def record_starts(monkeypatch: pytest.MonkeyPatch) -> list[Start]:
 
     monkeypatch.setattr(launch, "serve", serve)
     return starts
+
+
+def fix_speed(monkeypatch, tokens_per_s):
+    """Plan without building a trainer to time it."""
+
+    def step_time(spec, *_):
+        tokens = spec.train.batch * (spec.train.accumulate or 1) * spec.model.context
+        return StepTime(tokens / tokens_per_s, "cpu", is_timed=True)
+
+    monkeypatch.setattr(length, "step_time", step_time)

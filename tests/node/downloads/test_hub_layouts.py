@@ -28,11 +28,17 @@ from gossamer.training.data.shards import documents, downloads, json_arrays, lay
 from gossamer.training.data.shards.sample import DataSample
 from gossamer.training.spec.run_spec import parse_run_spec
 from gossamer.training.tokens.run_rules import with_run_rules
+from tests.cli.commands.starts import fix_speed
 from tests.node.downloads.dataset_hub import REPOSITORIES, open_dataset_hub
 from tests.training.sharded_data import Member, encoded, shrink_shards
 
 MB = 2000
 HERMES, PUSHED, _, C4, _ = LAYOUTS.values()
+
+
+@pytest.fixture(autouse=True)
+def fixed_speed(monkeypatch):
+    fix_speed(monkeypatch, 10_000)
 
 
 @pytest.fixture

@@ -19,8 +19,14 @@ from gossamer.training.data.batches.corpus import Corpus
 from gossamer.training.data.files.remote import DataUnavailable
 from gossamer.training.data.shards import layout
 from gossamer.training.data.sharing import Holder
+from tests.cli.commands.starts import fix_speed
 from tests.node.downloads.dataset_hub import COMMIT, REPOSITORIES, open_dataset_hub
 from tests.training.sharded_data import Member, encoded, shrink_shards
+
+
+@pytest.fixture(autouse=True)
+def fixed_speed(monkeypatch):
+    fix_speed(monkeypatch, 10_000)
 
 
 @pytest.fixture

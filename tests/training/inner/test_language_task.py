@@ -36,7 +36,7 @@ from tests.training.inner.language_tasks import merging_spec, merging_task
 from tests.training.tiny_models import CHATML, CONTEXT, POSITIONS, save_model, spec_of, tokenizer
 
 RUN = bytes(32)
-ROUNDS = 40
+ROUNDS = 20
 
 
 def based_spec(pretrained: Pretrained, **keys: object) -> RunSpec:

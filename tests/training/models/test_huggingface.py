@@ -305,6 +305,7 @@ def test_missing_library_error_gives_the_install_command(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     save_model(tmp_path)
+    huggingface.skeleton_of.cache_clear()
     monkeypatch.setitem(sys.modules, "transformers", None)
     pretrained = Pretrained.read(tmp_path)
     with pytest.raises(PretrainedError, match="not installed") as caught:

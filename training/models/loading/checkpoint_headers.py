@@ -4,8 +4,6 @@ from collections.abc import Iterator, Mapping
 from types import SimpleNamespace
 from typing import Any
 
-import torch
-
 from gossamer.training.models import huggingface
 from gossamer.training.models.definition.pretrained_config import CONFIG, PretrainedError
 from gossamer.training.models.formats.checkpoint import WEIGHT_DTYPES, dequantized
@@ -34,7 +32,7 @@ def parse_header(header: bytes, origin: str) -> dict[str, TensorHeader]:
 
 def check_tensors(config: str, headers: Mapping[str, TensorHeader], origin: str) -> None:
     """Raise PretrainedError if the model of the canonical ``config`` cannot be loaded from such tensors."""
-    skeleton = huggingface.build(config, torch.device("meta"))
+    skeleton = huggingface.skeleton_of(config)
     for mismatch in _mismatches(skeleton, headers):
         raise PretrainedError(
             f"cannot use the weights of {origin}: {mismatch}",

@@ -25,7 +25,7 @@ class EmbeddingRows:
     """Reads the files, so results do not depend on how a member holds the model. Raises PretrainedError."""
 
     def __init__(self, config: str, files: Sequence[Path]) -> None:
-        self._skeleton = skeleton = huggingface.build(config, torch.device("meta"))
+        self._skeleton = skeleton = huggingface.skeleton_of(config)
         self._checkpoint = Checkpoint(files)
         parameters, stored = dict(skeleton.named_parameters(remove_duplicate=False)), self._checkpoint.tensors
         self._by_name = {

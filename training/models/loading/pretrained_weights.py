@@ -5,6 +5,7 @@ one machine share it; others are converted once. safetensors validates the untru
 handles legacy tensor names and weight tying.
 """
 
+import copy
 import json
 import math
 import os
@@ -123,7 +124,7 @@ def load(
     """
     options: dict[str, Any] = {} if device == CPU else {"device_map": {"": device}}
     where = f"the weights in {files[0].parent}"
-    skeleton = huggingface.build(config, torch.device("meta"))
+    skeleton = huggingface.skeleton_of(config)
     if not is_thread_safe(device):
         os.environ["HF_DEACTIVATE_ASYNC_LOAD"] = "1"  # Otherwise several threads copy weights to the device.
     with open_checkpoint(files, mapped=device == CPU and not deferred) as tensors:
@@ -133,7 +134,7 @@ def load(
         try:
             model, info = type(skeleton).from_pretrained(
                 None,
-                config=skeleton.config,
+                config=copy.deepcopy(skeleton.config),
                 state_dict=weights | _integer_buffers(tensors, skeleton),
                 dtype=dtype,
                 output_loading_info=True,

@@ -40,7 +40,7 @@ class BaseReader:
 
     def __init__(self, config: str, files: Sequence[Path]) -> None:
         self.checkpoint = Checkpoint(files)
-        self._skeleton = huggingface.build(config, torch.device("meta"))
+        self._skeleton = huggingface.skeleton_of(config)
         self.layers_path = towers.decoder_layers_path(self._skeleton)
         self._parameters: dict[str, nn.Parameter] = {}
         self._names: dict[nn.Parameter, str] = {}

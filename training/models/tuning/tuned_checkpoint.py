@@ -66,7 +66,7 @@ def tuned_tensors(
     ``in_blocks``, large tensors are yielded as consecutive blocks of rows. With ``rounded``, the base has the values
     of that format.
     """
-    skeleton = huggingface.build(task.pretrained.config, torch.device("meta"))
+    skeleton = huggingface.skeleton_of(task.pretrained.config)
     if task.folder is None:
         yield from _without_base(skeleton, weights, dtype or torch.float32)
         return
@@ -114,7 +114,7 @@ def decoder_keys(task: TunedModel) -> set[str] | None:
     """Return the checkpoint keys of a multimodal model's text decoder, or None if the model has no towers."""
     if task.folder is None or not towers.is_multimodal(task.model):
         return None
-    skeleton = huggingface.build(task.pretrained.config, torch.device("meta"))
+    skeleton = huggingface.skeleton_of(task.pretrained.config)
     decoder = towers.trainable_modules(skeleton, freeze_towers=True)
     paths = {path for path, module in skeleton.named_modules(remove_duplicate=False) if module in decoder}
     with open_checkpoint(task.pretrained.weights_in(task.folder)) as stored:

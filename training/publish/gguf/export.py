@@ -96,7 +96,7 @@ class _Conversion:
 
     def __init__(self, pretrained: Pretrained, *, chats: bool, style: PromptStyle | None = None) -> None:
         """``chats`` is true if the model has a chat template, its own or the fallback. Raises GgufError."""
-        model = huggingface.build(pretrained.config, torch.device("meta"))
+        model = huggingface.skeleton_of(pretrained.config)
         self._architecture = architecture_of(model)
         self._writer = gguf.GGUFWriter(None, self._architecture.name)
         self._architecture.describe(self._writer)

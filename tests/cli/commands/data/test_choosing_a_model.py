@@ -33,7 +33,7 @@ def test_models_are_compared_without_their_weights(gossamer):
     Path("welsh.txt").write_text("".join(lines_of(WELSH)), encoding="utf-8")
     save_model(Path("fitted"), "llama")
     fitted_tokenizer(WELSH).save("fitted/tokenizer.json")
-    edit_json(Path("fitted/config.json"), num_hidden_layers=200)
+    edit_json(Path("fitted/config.json"), num_hidden_layers=60)
     for weights in Path().glob("*/*.safetensors"):
         weights.unlink()
     command = "data", "show", "--data=welsh.txt", "--model=model", "--model=fitted", "--model=./missing"

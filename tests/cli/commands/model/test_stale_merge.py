@@ -29,7 +29,9 @@ async def test_stale_merge_is_exported_with_a_warning(gossamer, home, tmp_path):
         nursery.start_soon(daemon_main(home, config, SPEC))
         await step_beyond(home, 0)
         await ask(home.control_socket, "merge_now", timeout_s=100)
-        await step_beyond(home, 2 * await step_beyond(home, 0))
+        # The merge may include steps that the trainer reports only with its next slice.
+        after_merge = await step_beyond(home, await step_beyond(home, 0))
+        await step_beyond(home, 2 * after_merge)
         running = await export()
         measured = await trio.to_thread.run_sync(gossamer, "eval", "--bytes", "256")
         assert ("merged weights" in measured.out, "the last merge lacks" in measured.err) == (True, True)

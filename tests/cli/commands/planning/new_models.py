@@ -7,13 +7,11 @@ from pathlib import Path
 import pytest
 
 from gossamer.cli.exit_codes import ExitCode
-from gossamer.node.planning import length
 from gossamer.node.planning.new_run import plan_run
-from gossamer.node.planning.step_time import StepTime
 from gossamer.node.starting import preparing
 from gossamer.node.starting.planner import Planner
 from gossamer.training.spec.run_spec import load_run_spec
-from tests.cli.commands.starts import record_starts
+from tests.cli.commands.starts import fix_speed, record_starts
 from tests.training.tiny_models import save_model
 
 INPUTS = ("--model", "model", "--data", "notes.txt", "--device", "cpu")
@@ -30,12 +28,7 @@ def starts(home, monkeypatch):
     """Everything up to the start of the node is real, but runs in this process at a fixed speed."""
     save_model(Path("model"), "llama")
     write_notes(3000)
-
-    def step_time(spec, *_):
-        tokens = spec.train.batch * (spec.train.accumulate or 1) * spec.model.context
-        return StepTime(tokens / TOKENS_PER_S, "cpu", is_timed=True)
-
-    monkeypatch.setattr(length, "step_time", step_time)
+    fix_speed(monkeypatch, TOKENS_PER_S)
     monkeypatch.setattr(Planner, "plan", staticmethod(plan_run))
     monkeypatch.setattr(preparing, "inspecting_trainer", lambda *_: contextlib.nullcontext())
     return record_starts(monkeypatch)

@@ -15,14 +15,15 @@ from gossamer.node.starting import preparing
 from gossamer.node.starting.planner import Planner
 from gossamer.training.spec.defaults import default_run
 from gossamer.training.spec.run_spec import SpecError, load_run_spec
-from tests.cli.commands.starts import record_starts
+from tests.cli.commands.starts import fix_speed, record_starts
 from tests.training.private_runs import RECORDS, PrivateRun, write_records
 
 JOB = ("--model", "model", "--data", "records.jsonl")
 
 
 @pytest.fixture
-def run(home, tmp_path):
+def run(home, tmp_path, monkeypatch):
+    fix_speed(monkeypatch, 1000)
     write_records(tmp_path / "records.jsonl", RECORDS)
     return PrivateRun.of(tmp_path / "model")
 

@@ -16,7 +16,7 @@ from gossamer.cli.exit_codes import ExitCode
 from gossamer.common.errors import GossamerError
 from gossamer.node.downloads import hub
 from gossamer.node.home.disk import LocalDisk
-from gossamer.node.planning import continued_run, step_time
+from gossamer.node.planning import continued_run
 from gossamer.node.planning.new_run import plan_run
 from gossamer.node.starting import base_model, preparing
 from gossamer.node.starting.planner import Planner
@@ -24,7 +24,7 @@ from gossamer.node.state.checkpoints import Checkpoints
 from gossamer.training.spec.defaults import is_for_strangers
 from gossamer.training.spec.run_spec import RECIPE, parse_run_spec
 from tests.cli.commands.canned import ENTRY
-from tests.cli.commands.starts import INVITE, record_starts
+from tests.cli.commands.starts import INVITE, fix_speed, record_starts
 from tests.training.tiny_models import save_model
 
 START = ("run", "--model", "My Model", "--data", "notes.txt")
@@ -36,6 +36,7 @@ def starts(home, tmp_path, monkeypatch):
     """The planner runs in this process, and a spec's id changes as if its model had been hashed."""
     save_model(tmp_path / "My Model", "llama")
     Path("notes.txt").write_text("".join(f"file {number} line {number}\n" for number in range(3000)))
+    fix_speed(monkeypatch, 1000)
     monkeypatch.setattr(Planner, "plan", staticmethod(plan_run))
     monkeypatch.setattr(preparing, "inspecting_trainer", lambda *_: contextlib.nullcontext())
     monkeypatch.setattr(preparing, "resolve_base_model", lambda spec, *_, **__: replace(spec, seed=1))
@@ -68,8 +69,7 @@ def test_one_command_writes_what_train_new_does_and_prints_the_invite(
         (("--steps", "10000000"), False),
     ],
 )
-def test_a_short_run_suggests_waiting_for_a_friend(gossamer, starts, monkeypatch, options, is_suggested):
-    monkeypatch.setattr(step_time, "median_s", lambda *_: 0.1)
+def test_a_short_run_suggests_waiting_for_a_friend(gossamer, starts, options, is_suggested):
     started = gossamer(*START, "--context", "16", *options)
     assert (started.code, "add --wait-for 2" in started.err) == (ExitCode.OK, is_suggested), started.err
 
@@ -221,8 +221,7 @@ def test_one_byte_mode_is_used_only_if_the_command_says_so(gossamer, starts):
     assert starts[2].spec == starts[0].spec
 
 
-def test_repeating_it_on_edited_shared_data_starts_another_run(gossamer, starts, monkeypatch):
-    monkeypatch.setattr(step_time, "median_s", lambda *_: 0.1)
+def test_repeating_it_on_edited_shared_data_starts_another_run(gossamer, starts):
     command, file = (*START, "--share-data", "--context", "16", "--steps", "30"), Path("notes.txt")
     text = file.read_text()
     for content in (text + "swordfish\n", text + "swordfish\n", text, text):

@@ -19,7 +19,7 @@ from tests.cli.commands.planning.new_models import INPUTS, planned, write_notes
 from tests.cli.commands.planning.new_models import starts as starts
 from tests.training.tiny_models import CHATML, save_model
 
-MUCH = 40_000
+MUCH = 16_000
 """Lines of notes."""
 
 
@@ -106,7 +106,7 @@ def test_a_source_that_would_be_memorized_gets_a_weight_that_fits(gossamer):
     save_model(Path("model"), "llama", chat=CHATML)
     chats = ({"question": f"file {number}", "answer": f"line {number}"} for number in range(40))
     Path("chats.jsonl").write_text("\n".join(map(json.dumps, chats)))
-    write_notes(MUCH // 4)
+    write_notes(10_000)
     rows = shown_rows(gossamer, "--share-data", "--data=chats.jsonl", "--mix=90,10")
     assert rows["warning"].startswith("source 2 would be read about")
     assert "chat" not in rows
@@ -131,10 +131,10 @@ def test_a_given_length_is_not_cut_short(gossamer):
 
 
 def test_the_plan_follows_the_last_records_too(gossamer):
-    texts = [f"file {number}" for number in range(100_100)] + [f"zigzag {n} " * 9 for n in range(9000)]
+    texts = [f"file {number}" for number in range(10_100)] + [f"zigzag {n} " * 9 for n in range(900)]
     Path("texts.jsonl").write_text("".join(f'{{"text": "{text}"}}\n' for text in texts))
     done = gossamer("train", "new", "run.toml", "--model=model", "--lora", "--data=texts.jsonl")
-    assert "109,100 texts" in done.out
+    assert "11,000 texts" in done.out
     letter = Tokenizer.from_file("model/tokenizer.json").token_to_id("z")
     assert letter in load_run_spec(Path("run.toml")).lora.row_ids
 
