@@ -12,6 +12,7 @@ import pytest
 import torch
 from safetensors.torch import load_file, save_file
 
+from gossamer.training.models import huggingface
 from gossamer.training.models.definition.extras import INSTALL
 from gossamer.training.models.formats.base_weights import base_from_bytes, base_to_bytes
 from gossamer.training.models.huggingface import LAYERS_MAX
