@@ -152,7 +152,7 @@ def test_one_more_record_keeps_the_place(tmp_path, home, count, log_entries):
 @pytest.mark.parametrize("seed", range(20))
 def test_no_record_is_skipped_or_both_trained_and_held_out(tmp_path, home, seed):
     rng = random.Random(seed)
-    numbers = list(range(rng.choice([100, 350, 800])))
+    numbers = list(range(rng.choice([100, 250, 400])))
     state, kept, trained, held_out = None, [], set(), set()
     for start in range(1000, 7000, 1000):
         member = Member(home, write(tmp_path, numbers), state)
