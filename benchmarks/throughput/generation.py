@@ -20,12 +20,13 @@ from benchmarks.memory.models import MODELS, SMOLLM2_360M
 from gossamer.training.chat.decoding import Decoder, with_weights, without_adapters
 from gossamer.training.chat.graph import allow_graphs
 from gossamer.training.chat.lockstep import Lockstep, until
+from gossamer.training.chat.sampler import Targets
 from gossamer.training.chat.sampling import Sampling
 from gossamer.training.models import huggingface
 from gossamer.training.models.adapters import lora
 from gossamer.training.models.formats.frozen_linear import FrozenLinear
 from gossamer.training.models.formats.table import FORMATS
-from gossamer.training.replay.pool import DRAWS
+from gossamer.training.replay.targets import likeliest
 from gossamer.training.replay.writer import LENGTH_MAX, TEXTS_ON_CPU
 from gossamer.training.spec.models import LoraSpec
 
@@ -48,12 +49,12 @@ def random_model(config: dict[str, Any], device: torch.device, precision: str) -
     return model
 
 
-def write(model: Any, rows: int, passes: int, *, draws: int = 0, graph: bool) -> None:
+def write(model: Any, rows: int, passes: int, *, targets: Targets | None = None, graph: bool) -> None:
     """A graph's cache has the size that the replay gives it."""
     allow_graphs(model, graph)
     sampling = Sampling.of(SETTINGS | {"max_new_tokens": passes}, model.config.vocab_size)
     scripts = [until(PROMPT, sampling, None) for _ in range(rows)]
-    for _ in Lockstep(Decoder(model), scripts, sampling, seed=0, draws=draws).passes(LENGTH_MAX):
+    for _ in Lockstep(Decoder(model), scripts, sampling, seed=0, targets=targets).passes(LENGTH_MAX):
         pass
 
 
@@ -77,7 +78,7 @@ def contestants(model: Any, passes: int) -> dict[str, tuple[int, Callable[[], No
         for count in sorted({rows, min(rows, 32)}):
             found[f"replay of {count}, {name}"] = (
                 count,
-                partial(write, base, count, passes, draws=DRAWS, graph=graph),
+                partial(write, base, count, passes, targets=likeliest, graph=graph),
             )
     return found
 

@@ -12,6 +12,7 @@ from gossamer.training.chat.lockstep import Lockstep, until
 from gossamer.training.chat.sampling import Sampling
 from gossamer.training.devices.capabilities import detect_capabilities
 from gossamer.training.models.formats.table import FORMATS, speeds_on
+from gossamer.training.replay.targets import likeliest
 from tests.cuda.members import CUDA, host_waits
 
 
@@ -24,7 +25,7 @@ def test_a_pass_is_one_graph_and_one_transfer(precision, tmp_path, log_entries):
     allow_graphs(model, fast_paths=True)
     sampling = Sampling.of(SETTINGS | {"repetition_penalty": 1.1, "suppress_tokens": [3, 4]}, 1000)
     scripts, calls = [until(PROMPT, sampling, None) for _ in range(64)], []
-    passes = Lockstep(Decoder(model), scripts, sampling, seed=0, draws=8).passes(1024)
+    passes = Lockstep(Decoder(model), scripts, sampling, seed=0, targets=likeliest).passes(1024)
     next(passes)
     assert not [each for each in log_entries if "CUDA graph" in each["event"]]
 

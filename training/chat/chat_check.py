@@ -13,6 +13,7 @@ from gossamer.training.chat.decoding import Decoder, with_weights, without_adapt
 from gossamer.training.chat.lockstep import Lockstep, Writing, until
 from gossamer.training.chat.loops import is_looping
 from gossamer.training.chat.prompts import ChatError, ChatFormat, Prompt
+from gossamer.training.chat.sampler import drawn
 from gossamer.training.data.batches.windows import IGNORE_INDEX
 from gossamer.training.data.documents import ChatMessage
 from gossamer.training.models.adapters import lora
@@ -117,7 +118,7 @@ class ChatCheck:
                 )
                 for each in batch
             ]
-            texts = Lockstep(decoder, scripts, self._sampling, seed=len(answers), draws=1)
+            texts = Lockstep(decoder, scripts, self._sampling, seed=len(answers), targets=drawn)
             for done, _ in enumerate(texts.passes(length), texts.shared):
                 self.progress(f"answering {len(batch)} questions, token {done} of at most {length}")
             answers += texts.writings
@@ -141,5 +142,5 @@ def _as_sequence(answer: Writing) -> PackedSequences:
     tokens_1T = np.array([answer.tokens[: answer.read]], np.int32)
     targets_1T = np.full(tokens_1T.shape, IGNORE_INDEX)
     if count := max(0, answer.read - answer.start + 1):
-        targets_1T[0, -count:] = np.ravel(answer.draws[-count:])
+        targets_1T[0, -count:] = np.ravel(answer.targets[-count:])
     return PackedSequences(tokens_1T, np.arange(answer.read, dtype=np.int32)[None], targets_1T)

@@ -9,10 +9,11 @@ from dataclasses import dataclass, field
 from typing import Any, Literal, NamedTuple
 
 import numpy as np
+from numpy.typing import NDArray
 
 from gossamer.common.errors import GossamerError
 from gossamer.training.chat.decoding import Decoder
-from gossamer.training.chat.sampler import Sampler
+from gossamer.training.chat.sampler import Sampler, Targets
 from gossamer.training.chat.sampling import Sampling
 
 
@@ -60,8 +61,8 @@ class Writing:
     """Where the tokens that were last given end."""
     read: int = 0
     """The number of tokens that the model has read."""
-    draws: list[list[int]] = field(default_factory=list)
-    """For each of those after the shared beginning, samples of the next one from the model's plain distribution."""
+    targets: list[NDArray[Any]] = field(default_factory=list)
+    """For each of those after the shared beginning, the ``Targets`` of the next one."""
     end: End | None = None
 
     def __post_init__(self) -> None:
@@ -78,13 +79,18 @@ class Writing:
 
 class Lockstep:
     def __init__(
-        self, decoder: Decoder, scripts: Sequence[Script], sampling: Sampling, *, seed: int, draws: int = 0
+        self,
+        decoder: Decoder,
+        scripts: Sequence[Script],
+        sampling: Sampling,
+        seed: int,
+        targets: Targets | None = None,
     ) -> None:
         self.writings = [Writing(script) for script in scripts]
         self.shared = min(len(each.tokens) for each in self.writings) - 1
-        """This many tokens of each text are given, and are read in one pass without any draws."""
+        """This many tokens of each text are given, and are read in one pass without any targets."""
         self._decoder = decoder
-        self._sampler = Sampler(decoder, sampling, seed=seed, draws=draws)
+        self._sampler = Sampler(decoder, sampling, seed, targets)
 
     def passes(self, length_max: int, window: int | None = None) -> Generator[None]:
         """Take one pass per item, until all texts have ended or the model has read that much of them.
@@ -99,9 +105,9 @@ class Lockstep:
                 tokens_BT[:, length - 1] = [0 if each.end else each.tokens[length - 1] for each in rows]
                 logits_BV = decoder.next_logits(tokens_BT[:, max(0, length - window) : length], window)
                 chosen = self._sampler.choose(logits_BV, tokens_BT[:, :length], [each.start for each in rows])
-                for each, (token, *draws) in zip(rows, chosen, strict=True):
+                for each, choice in zip(rows, chosen, strict=True):
                     if not each.end:
-                        _advance(each, length, token, draws)
+                        _advance(each, length, int(choice[0]), choice[1:])
                 if not (kept := [row for row, each in enumerate(rows) if not each.end]):
                     return
                 if len(kept) < len(rows) and decoder.keep(kept):
@@ -111,7 +117,7 @@ class Lockstep:
             decoder.release()
 
 
-def _advance(writing: Writing, length: int, token: int, draws: list[int]) -> None:
+def _advance(writing: Writing, length: int, token: int, targets: NDArray[Any]) -> None:
     if token < 0:
         raise GossamerError(
             "the model's output is not a number",
@@ -119,6 +125,6 @@ def _advance(writing: Writing, length: int, token: int, draws: list[int]) -> Non
             fix=["try an earlier merge: gossamer chat --which best", "or train with a lower learning rate"],
         )
     writing.read = length
-    writing.draws.append(draws)
+    writing.targets.append(targets)
     if len(writing.tokens) == length:
         writing.offer(token)

@@ -1,14 +1,15 @@
 """Chooses the next token of all rows on the model's device, with the logits processors of transformers.
 
-Shape suffixes: B rows, V vocabulary, C candidates, K draws, T tokens.
+Shape suffixes: B rows, V vocabulary, C candidates, T tokens.
 """
 
 import math
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from functools import cache, partial
 from typing import Any
 
 import torch
+from numpy.typing import NDArray
 from torch import Tensor
 
 from gossamer.training.chat.decoding import Decoder, Tokens
@@ -22,10 +23,15 @@ SPARE_CANDIDATES = 128
 _SAME_FOR_ALL_ROWS = {"repetition_penalty", "suppress_tokens", "no_repeat_ngram_size", "bad_words_ids"}
 """The usual rules, which do not depend on where a row's answer begins."""
 
+type Targets = Callable[[Tensor, Tensor], Tensor]
+"""Maps the model's plain logits (B, V) and random numbers (B, 1) to what is stored about each row's next token."""
+
 
 class Sampler:
-    def __init__(self, decoder: Decoder, sampling: Sampling, *, seed: int, draws: int = 0) -> None:
-        self._sampling, self._device, self._draws = sampling, decoder.device, draws
+    def __init__(
+        self, decoder: Decoder, sampling: Sampling, seed: int, targets: Targets | None = None
+    ) -> None:
+        self._sampling, self._device, self._targets = sampling, decoder.device, targets
         self._generator = torch.Generator().manual_seed(seed)
         self._rules_after = cache(partial(_rules_after, decoder, sampling))
         filters = {"do_sample": True, "top_k": sampling.top_k, **sampling.filters}
@@ -33,24 +39,20 @@ class Sampler:
         self._filters = _processors(decoder, filters) if has_filters else []
 
     @torch.inference_mode()
-    def choose(self, logits_BV: Tensor, tokens_BT: Tokens, starts: Sequence[int]) -> list[list[int]]:
-        """Return each row's token, or -1 if its logits are not finite, followed by its draws.
-
-        Draws follow the model's plain distribution. One from each equal part of it represents it best.
-        """
-        points_BK = torch.rand(len(logits_BV), 1 + self._draws, generator=self._generator)
-        points_BK[:, 1:] = (points_BK[:, 1:] + torch.arange(self._draws)) / self._draws
-        points_BK = on_device(points_BK.numpy(), self._device)
+    def choose(self, logits_BV: Tensor, tokens_BT: Tokens, starts: Sequence[int]) -> NDArray[Any]:
+        """Return each row's token, or -1 if its logits are not finite, followed by its targets."""
+        points_B2 = torch.rand(len(logits_BV), 2 if self._targets else 1, generator=self._generator)
+        points_B2 = on_device(points_B2.numpy(), self._device)
         scores_BC, candidates_BC = self.scores(logits_BV, tokens_BT, starts)
         chosen_B1 = scores_BC.argmax(1, keepdim=True)
         if self._sampling.temperature:
-            drawn_B1 = _drawn(scores_BC, points_BK[:, :1])  # Rounding may hit a token that is left out.
+            drawn_B1 = drawn(scores_BC, points_B2[:, :1])  # Rounding may hit a token that is left out.
             chosen_B1 = drawn_B1.where(scores_BC.gather(1, drawn_B1) > -math.inf, chosen_B1)
         if candidates_BC is not None:
             chosen_B1 = candidates_BC.gather(1, chosen_B1)
         chosen_B1 = chosen_B1.masked_fill(~logits_BV.amax(1, keepdim=True).isfinite(), -1)
-        draws = [_drawn(logits_BV, points_BK[:, 1:])] if self._draws else []
-        return torch.cat([chosen_B1, *draws], 1).cpu().tolist()
+        targets = [self._targets(logits_BV, points_B2[:, 1:])] if self._targets else []
+        return torch.cat([chosen_B1, *targets], 1).cpu().numpy()
 
     def scores(
         self, logits_BV: Tensor, tokens_BT: Tokens, starts: Sequence[int]
@@ -77,9 +79,9 @@ class Sampler:
         return scores, candidates_BC
 
 
-def _drawn(logits_BV: Tensor, points_BK: Tensor) -> Tensor:
+def drawn(logits_BV: Tensor, points_B1: Tensor) -> Tensor:
     sums_BV = logits_BV.softmax(1).cumsum(1)
-    return torch.searchsorted(sums_BV, points_BK * sums_BV[:, -1:]).clamp(max=sums_BV.shape[1] - 1)
+    return torch.searchsorted(sums_BV, points_B1 * sums_BV[:, -1:]).clamp(max=sums_BV.shape[1] - 1)
 
 
 def _rules_after(decoder: Decoder, sampling: Sampling, prompt: tuple[int, ...], vocabulary: int) -> Any:

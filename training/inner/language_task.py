@@ -202,7 +202,7 @@ class LanguageTask(TunedModel):
 
 
 def packed_batch(packed: PackedSequences, device: torch.device) -> Batch:
-    """The targets may have a third axis of draws, as those of the replay do."""
+    """The targets may have a third axis, as those of the replay do."""
     mask = _rounded_up(np.atleast_3d(packed.targets)[..., 0] != IGNORE_INDEX, shape_multiple(device))
     targets, indices = packed.targets, None
     if mask.mean() < SPARSE_LOGITS_BELOW or targets.ndim == 3:

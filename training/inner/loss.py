@@ -25,6 +25,7 @@ from gossamer.training.inner.precision import MixedPrecision
 from gossamer.training.models.forward.head_product import needs_parts
 from gossamer.training.models.forward.output_head import OutputHead
 from gossamer.training.models.forward.packed_inputs import PackedInputs, output_head_of
+from gossamer.training.replay.targets import summed_divergence
 
 SMALL_VOCABULARY = 1 << 16
 SMALL_VOCABULARY_LOGITS = 1 << 26
@@ -46,9 +47,9 @@ def chunk_tokens(vocabulary: int, *, is_trained: bool = False) -> int:
 
 
 def summed_loss(logits: Tensor, targets: Tensor) -> Tensor:
-    """``targets`` (N, K) for logits (N, V) are several draws for each token, whose losses are averaged."""
+    """Logits (N, V) may also have the targets of a replay."""
     if targets.dim() == logits.dim():
-        return -(logits.float().log_softmax(1).gather(1, targets.clamp(min=0)) * (targets >= 0)).mean(1).sum()
+        return summed_divergence(logits, targets)
     return F.cross_entropy(
         logits.flatten(0, -2).float(), targets.flatten(), ignore_index=IGNORE_INDEX, reduction="sum"
     )

@@ -1,9 +1,7 @@
 """How much is replayed, and when the untrained model writes. No I/O."""
 
-import math
 from typing import NamedTuple
 
-from gossamer.training.spec.models import HuggingFaceSpec
 from gossamer.training.spec.run_spec import RunSpec
 
 WEIGHT = 6.0
@@ -14,16 +12,8 @@ AMPLE_TOKENS, AMPLE_TIME_SHARE = 1 << 19, 0.02
 """Once the pool has this many tokens, it is only this much."""
 USES = 4
 """Writing goes on only until an average token is replayed this many times."""
-TEXT_TOKENS_MIN = 56
 POOL_TOKENS_MAX = 1 << 23
-POOL_BYTES_PER_TOKEN = 40
-
-
-def sequence_length(spec: RunSpec, *, chats: bool) -> int:
-    """Every step should replay something, because an update is normalized. Only texts can be short enough for that."""
-    assert isinstance(spec.model, HuggingFaceSpec)
-    context = spec.model.context
-    return context if chats else min(context, max(TEXT_TOKENS_MIN, math.ceil(tokens_per_step(spec))))
+POOL_BYTES_PER_TOKEN = 72
 
 
 def time_factor(share: float, writing_share: float = TIME_SHARE) -> float:

@@ -1,9 +1,6 @@
 """Stores what the untrained model has written, as packed sequences in one file for each batch of texts.
 
-Beside each token are several draws from the model's plain distribution of the next one. All of them are its targets,
-so repetition teaches the model's probabilities instead of the one text.
-
-Shape suffixes: R sequences, T tokens, K draws.
+Shape suffixes: R sequences, T tokens, K values of a token's targets.
 """
 
 import random
@@ -19,16 +16,16 @@ from safetensors.numpy import save
 from gossamer.common.private_file import write_atomically
 from gossamer.training.chat.lockstep import Writing
 from gossamer.training.data.batches.windows import IGNORE_INDEX
+from gossamer.training.replay.targets import LIKELIEST
 from gossamer.training.tokens.dataset import PackedSequences
 from gossamer.training.tokens.packing import rows_of
-
-DRAWS = 8
 
 log = structlog.get_logger()
 
 
 class _File(NamedTuple):
     sequences: int
+    length: int
     seconds: float
     """The time that it took to write its texts."""
 
@@ -36,9 +33,8 @@ class _File(NamedTuple):
 class Pool:
     """One process adds to ``folder``, and any number read it."""
 
-    def __init__(self, folder: Path, context: int) -> None:
+    def __init__(self, folder: Path) -> None:
         self._folder = folder
-        self.context = context
         self._files: dict[Path, _File] = {}
         self.refresh()
 
@@ -48,7 +44,11 @@ class Pool:
 
     @property
     def tokens(self) -> int:
-        return self.context * sum(each.sequences for each in self._files.values())
+        return sum(each.sequences * each.length for each in self._files.values())
+
+    @property
+    def sequences(self) -> int:
+        return sum(each.sequences for each in self._files.values())
 
     @property
     def seconds(self) -> float:
@@ -58,18 +58,18 @@ class Pool:
         while (path := self._path(self.batches)).exists():
             try:
                 with safe_open(path, "numpy") as file:
-                    sequences = file.get_slice("tokens").get_shape()[0]
-                    self._files[path] = _File(sequences, float(file.metadata()["seconds"]))
+                    sequences, length, _ = file.get_slice("targets").get_shape()
+                    self._files[path] = _File(sequences, length, float(file.metadata()["seconds"]))
             except (OSError, SafetensorError) as error:
                 log.warning("a damaged file of replayed texts is skipped", file=str(path), reason=str(error))
-                self._files[path] = _File(0, 0.0)
+                self._files[path] = _File(0, 0, 0.0)
 
-    def add(self, writings: Sequence[Writing], seconds: float) -> None:
-        """Raises OSError."""
+    def add(self, writings: Sequence[Writing], length_min: int, seconds: float) -> None:
+        """The sequences are as long as the longest text, or as ``length_min``. Raises OSError."""
         self._folder.mkdir(parents=True, exist_ok=True)
         for path in self._folder.glob("[0-9]*.safetensors"):  # Release 0.7.0 drew sharpened targets.
             path.unlink()
-        arrays = _packed(writings, self.context)
+        arrays = _packed(writings, max(length_min, *(each.read for each in writings)))
         write_atomically(self._path(self.batches), save(arrays, {"seconds": repr(seconds)}))
         self.refresh()
 
@@ -78,10 +78,7 @@ class Pool:
         (path,) = rng.choices(list(self._files), [each.sequences for each in self._files.values()])
         row = rng.randrange(self._files[path].sequences)
         with safe_open(path, "numpy") as file:
-            tokens_1T, positions_1T, draws_1TK = (
-                file.get_slice(name)[row : row + 1] for name in ("tokens", "positions", "draws")
-            )
-        return PackedSequences(tokens_1T, positions_1T, draws_1TK.astype(np.int64))
+            return PackedSequences(*(file.get_slice(name)[row : row + 1] for name in PackedSequences._fields))
 
     def _path(self, number: int) -> Path:
         return self._folder / f"texts-{number}.safetensors"
@@ -93,11 +90,11 @@ def _packed(writings: Sequence[Writing], context: int) -> dict[str, np.ndarray]:
     used_R = np.zeros(row_of.max() + 1, np.int64)
     tokens_RT = np.zeros((len(used_R), context), np.int32)
     positions_RT = np.zeros_like(tokens_RT)
-    draws_RTK = np.full((*tokens_RT.shape, DRAWS), IGNORE_INDEX, np.int32)
+    targets_RTK = np.full((*tokens_RT.shape, 2 * LIKELIEST), IGNORE_INDEX, np.float32)
     for writing, row, length in zip(writings, row_of, lengths, strict=True):
         start, end = used_R[row], used_R[row] + length
         tokens_RT[row, start:end] = writing.tokens[:length]
         positions_RT[row, start:] = np.r_[:length, : context - end]  # The padding is a document too.
-        draws_RTK[row, end - len(writing.draws) : end] = writing.draws
+        targets_RTK[row, end - len(writing.targets) : end] = writing.targets
         used_R[row] = end
-    return {"tokens": tokens_RT, "positions": positions_RT, "draws": draws_RTK}
+    return {"tokens": tokens_RT, "positions": positions_RT, "targets": targets_RTK}

@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 
 from gossamer.training.models.tuning.tuned_model import TunedModel
-from gossamer.training.replay.budget import Spent, sequence_length, tokens_per_step, writing_time
+from gossamer.training.replay.budget import Spent, tokens_per_step, writing_time
 from gossamer.training.replay.pool import Pool
 from gossamer.training.replay.writer import Writer
 from gossamer.training.spec.run_spec import RunSpec
@@ -26,9 +26,8 @@ class Replay:
         clock: Callable[[], float] = time.perf_counter,
     ) -> None:
         self._tokens_per_step = tokens_per_step(spec)
-        self._context = sequence_length(spec, chats=tuned.base_chats)
-        self.pool = Pool(folder, self._context)
-        self._writer = Writer(tuned, self.pool, seed, clock)
+        self.pool = Pool(folder)
+        self._writer = Writer(tuned, self.pool, math.ceil(self._tokens_per_step), seed, clock)
         self._seed = seed
         self._clock = clock
         self._passes: Iterator[None] | None = None
@@ -43,9 +42,10 @@ class Replay:
     def sequences(self, step: int) -> list[PackedSequences]:
         """Return the single sequences to replay in ``step``. A short step has one only now and then."""
         self.pool.refresh()
-        before, after = (math.ceil(at * self._tokens_per_step / self._context) for at in (step, step + 1))
+        per_step = self._tokens_per_step * self.pool.sequences / max(1, self.pool.tokens)
+        before, after = (math.ceil(at * per_step) for at in (step, step + 1))
         rng = random.Random(b"%b%d" % (self._seed, step))
-        return [self.pool.sample(rng) for _ in range(after - before)] if self.pool.tokens else []
+        return [self.pool.sample(rng) for _ in range(after - before)]
 
     def write(self, steps: int, progress: float, should_suspend: Callable[[], bool]) -> bool:
         """Write what is due after this member's ``steps``. Call it before each step, until it returns True."""

@@ -13,18 +13,23 @@ from gossamer.training.chat.decoding import ROWS_MAX, Decoder, without_adapters
 from gossamer.training.chat.lockstep import Lockstep
 from gossamer.training.chat.prompts import ChatFormat
 from gossamer.training.models.tuning.tuned_model import TunedModel
-from gossamer.training.replay.pool import DRAWS, Pool
+from gossamer.training.replay.pool import Pool
 from gossamer.training.replay.scripts import Chats, Scripts, Texts
+from gossamer.training.replay.targets import likeliest
 
 TEXTS_ON_CPU = 16
-LENGTH_MAX = 1024
-"""With the number of texts, this bounds the key-value cache."""
+TEXT_TOKENS_MIN, LENGTH_MAX = 56, 1024
+"""With the number of texts, the second bounds the key-value cache."""
 
 log = structlog.get_logger()
 
 
 class Writer:
-    def __init__(self, tuned: TunedModel, pool: Pool, seed: bytes, clock: Callable[[], float]) -> None:
+    def __init__(
+        self, tuned: TunedModel, pool: Pool, per_step: int, seed: bytes, clock: Callable[[], float]
+    ) -> None:
+        """Sequences have ``per_step`` tokens, so that every step replays one, unless a whole chat is longer."""
+        self._sequence_min = min(per_step, tuned.spec.context)
         self._tuned = tuned
         self._pool = pool
         self._seed = seed
@@ -55,11 +60,15 @@ class Writer:
     def _write(self, seconds_max: float) -> Iterator[None]:
         """Texts that are cut off are kept. Their targets are still the model's, and do not teach it to run on."""
         rng = random.Random(b"%b%d" % (self._seed, self._pool.batches))
-        decoder, length = Decoder(without_adapters(self._tuned.model)), min(self._pool.context, LENGTH_MAX)
+        wanted = LENGTH_MAX if self._tuned.base_chats else max(TEXT_TOKENS_MIN, self._sequence_min)
+        decoder, length = (
+            Decoder(without_adapters(self._tuned.model)),
+            min(wanted, LENGTH_MAX, self._tuned.spec.context),
+        )
         fitting = TEXTS_ON_CPU if decoder.device.type == "cpu" else decoder.rows_in_memory(length)
         self._texts = min(self._texts_max, fitting)
         scripts = self._scripts.sample(self._texts, rng)
-        texts = Lockstep(decoder, scripts, self._scripts.sampling, seed=rng.getrandbits(63), draws=DRAWS)
+        texts = Lockstep(decoder, scripts, self._scripts.sampling, rng.getrandbits(63), likeliest)
         if texts.shared >= length:
             raise GossamerError("the chat template alone fills the run's context")
         seconds, began_s = 0.0, self._clock()
@@ -69,5 +78,5 @@ class Writer:
             seconds += pass_s
             yield
             began_s = self._clock()
-        self._pool.add(texts.writings, seconds + self._clock() - began_s)
+        self._pool.add(texts.writings, self._sequence_min, seconds + self._clock() - began_s)
         log.info("wrote texts for the replay", tokens=self._pool.tokens, seconds=round(self._pool.seconds))

@@ -139,8 +139,8 @@ class Trial:
         task = trainer.task
         assert isinstance(task, LanguageTask)
         with tempfile.TemporaryDirectory() as folder:
-            pool = Pool(Path(folder), task.spec.context)
-            writer = Writer(task, pool, b"%d" % self.spec.seed, time.process_time)
+            pool = Pool(Path(folder))
+            writer = Writer(task, pool, task.spec.context, b"%d" % self.spec.seed, time.process_time)
             list(writer.passes(math.inf))
             with patch.object(task, "batch_of", lambda _: task.as_batch(pool.sample(rng))):
                 trainer.run_slice(self.spec.train.steps)
