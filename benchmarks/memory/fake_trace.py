@@ -187,13 +187,7 @@ def _make_fake(model: Any, plan: MemoryPlan, tables: set[Tensor]) -> None:
     head = model.get_output_embeddings()
     model.forward.packs = True
     model.forward.isolates_documents = lambda: True
-    trained = getattr(head, "token_deltas", None)
-    model.forward.output_head = OutputHead(
-        head.weight,
-        head.bias,
-        cap=getattr(model.config, "final_logit_softcapping", None),
-        deltas=trained and (trained.index, trained.weight),
-    )
+    model.forward.output_head = OutputHead(head, cap=getattr(model.config, "final_logit_softcapping", None))
     if plan.stream_from:
         reader: Any = _FakeReader()
         executor: Any = _ImmediateExecutor()

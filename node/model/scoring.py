@@ -26,8 +26,7 @@ from gossamer.p2p.identity.keys import Identity
 from gossamer.training.chat.memory import frozen_base_on
 from gossamer.training.data.evaluation.sample import Sample
 from gossamer.training.devices.selection import resolve_device
-from gossamer.training.inner.batch_runner import BatchRunner
-from gossamer.training.inner.precision import MixedPrecision
+from gossamer.training.inner.batch_runner import plain_runner
 from gossamer.training.inner.scoring.context import SCORING_REMEDY, run_context, scored_context
 from gossamer.training.inner.scoring.passages import BytePassages, PassageEncoder, TokenPassages
 from gossamer.training.inner.scoring.scorer import TextScorer
@@ -112,8 +111,7 @@ _frozen_base = partial(frozen_base_on, may_quantize=False)
 
 
 def _scorer(model: Any, encoder: PassageEncoder, device: torch.device, context: int) -> TextScorer:
-    rows = max(1, BATCH_TOKENS // context)
-    runner = BatchRunner(model, MixedPrecision(model, device, None), None, batch=rows, accumulate=PASS_ROWS)
+    runner = plain_runner(model, max(1, BATCH_TOKENS // context), PASS_ROWS)
     return TextScorer(model, encoder, device, context, runner)
 
 

@@ -82,10 +82,7 @@ def _packed_inputs(module) -> None:
 
     def linear_head(model, run):
         probed, layer = probe_output_head(model, run), model.get_output_embeddings()
-        if not layer.weight.is_cuda:
-            return probed
-        trained = getattr(layer, "token_deltas", None)
-        return module.OutputHead(layer.weight, layer.bias, deltas=trained and (trained.index, trained.weight))
+        return module.OutputHead(layer) if layer.weight.is_cuda else probed
 
     module.token_influence, module.probe_output_head = influence_of_own_document, linear_head
 

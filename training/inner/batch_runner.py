@@ -2,7 +2,7 @@
 
 import contextlib
 import gc
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from functools import partial
 
 import structlog
@@ -109,14 +109,14 @@ class BatchRunner:
         self._check_base_files()
 
     def evaluate[T](
-        self, weights: dict[str, Tensor], batches: Iterable[Batch], work: Callable[[Batch], T]
+        self, weights: Mapping[str, Tensor], batches: Iterable[Batch], work: Callable[[Batch], T]
     ) -> list[T]:
-        """Return ``work`` for each micro-batch. It must call the model once, with ``weights``."""
-        if not self.is_streaming:
-            return self._run(batches, self._evaluation_rows, work, contextlib.nullcontext)
-        values = {each: weights[name] for name, each in self._model.named_parameters() if name in weights}
+        """Return ``work`` for each micro-batch. It must call the model once, which has ``weights`` meanwhile."""
+        parameters = self._model.named_parameters()
+        values = {each: weights[name].to(each.device) for name, each in parameters if name in weights}
+        rows = self._evaluation_rows or (self.rows if self.is_streaming else None)
         with using_weights(self._model, values):
-            return self._run(batches, self._evaluation_rows or self.rows, work, contextlib.nullcontext)
+            return self._run(batches, rows, work, contextlib.nullcontext)
 
     def within_memory[T](self, attempt: Callable[[], T], *, is_evaluation: bool = False) -> T:
         """Repeat ``attempt`` with less memory for as long as it runs out, and there is a way to use less.
@@ -219,6 +219,12 @@ class BatchRunner:
             "out of memory: fewer sequences now share a pass over the weights", sequences=self._pass_rows
         )
         return True
+
+
+def plain_runner(model: nn.Module, batch: int = 1, accumulate: int = 1) -> BatchRunner:
+    """Return a runner for a model that has no memory plan, because it is only evaluated."""
+    precision = MixedPrecision(model, next(model.parameters()).device, None)
+    return BatchRunner(model, precision, None, batch=batch, accumulate=accumulate)
 
 
 def _passes_of(parts: Iterable[Batch], rows_max: int) -> Iterator[list[Batch]]:

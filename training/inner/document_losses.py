@@ -23,7 +23,7 @@ from gossamer.training.chat.taught_questions import messages_in
 from gossamer.training.data.batches.windows import IGNORE_INDEX, Batch
 from gossamer.training.data.evaluation.sample import Sample
 from gossamer.training.data.splits.overlap import NO_OVERLAP, Overlap
-from gossamer.training.inner.batch_runner import BatchRunner
+from gossamer.training.inner.batch_runner import BatchRunner, plain_runner
 from gossamer.training.inner.evaluation import require_held_out, target_losses
 from gossamer.training.inner.language_task import HeldOutSource, LanguageTask
 from gossamer.training.inner.scoring.passages import BytePassages
@@ -35,6 +35,7 @@ from gossamer.training.outer.averaging import weights_hash
 
 ENTRIES_MAX = 128
 REMEMBERED_MAX = 16
+MEASURING_REMEDY = "set measure = [] in config.toml; then resume from the last checkpoint: gossamer run"
 COMPARED_TOKENS = 8192
 """Two bases are compared on about this many, because every batch reads the whole original model from disk."""
 
@@ -115,7 +116,7 @@ class HeldOutScorer:
 
     def __init__(self, task: Task, runner: BatchRunner | None = None) -> None:
         self.task = task
-        self._runner = runner
+        self._runner = runner or plain_runner(task.model)
         self.progress: Callable[[str], None] = lambda _: None
         """Is told how far a measurement has come."""
         self.is_wanted: Callable[[], bool] = lambda: True
@@ -124,12 +125,10 @@ class HeldOutScorer:
 
     def losses(self, weights: Mapping[str, Tensor], bytes_max: int | None = None) -> DocumentLosses:
         """Evaluate all trained ``weights`` on the held-out data, or about ``bytes_max`` of it. Raises GossamerError."""
-        measure, runner = partial(self._measure, weights, bytes_max), self._runner
-        return self._remembered(
-            weights,
-            bytes_max,
-            partial(runner.within_memory, measure, is_evaluation=True) if runner else measure,
+        measure = partial(
+            self._runner.within_memory, partial(self._measure, weights, bytes_max), is_evaluation=True
         )
+        return self._remembered(weights, bytes_max, measure)
 
     def with_scores(self, weights: Mapping[str, Tensor]) -> DocumentLosses:
         """Like ``losses`` on all held-out data, with its bits per byte and the accuracy on the run's pairs."""
@@ -142,28 +141,27 @@ class HeldOutScorer:
     def compare_bases(self, weights: Mapping[str, Tensor]) -> BaseLosses:
         """The task must hold its base model in a quantized format. Raises GossamerError."""
         require_held_out(self.task)
-        stream, runner = stream_of(self.task.model), self._runner
+        stream = stream_of(self.task.model)
         assert stream is not None
 
         @torch.inference_mode()
         def measure() -> BaseLosses:
-            on_device = self._on_device(weights)
             batches = list(_first_batches(self.task.held_out(None), COMPARED_TOKENS))
             with stream.reader.as_exported(is_rounded=True):
-                rounded = self._score(on_device, HeldOutSource(iter(batches)))
+                rounded = self._score(weights, HeldOutSource(iter(batches)))
             with stream.reader.as_exported(is_rounded=False):
-                original = self._score(on_device, HeldOutSource(iter(batches)))
+                original = self._score(weights, HeldOutSource(iter(batches)))
             return BaseLosses(rounded.mean, original.mean, sum(rounded.counts))
 
         with explain_out_of_memory("comparing the bases", remedy="free the device's memory, and try again"):
-            return runner.within_memory(measure, is_evaluation=True) if runner else measure()
+            return self._runner.within_memory(measure, is_evaluation=True)
 
     @torch.inference_mode()
     def chat_scores(self, check: ChatCheck, weights: Mapping[str, Tensor]) -> ChatScores:
         assert isinstance(self.task, LanguageTask)
         check.progress = self._show
-        on_device, former = self._on_device(weights), map(self.task.as_batch, check.former_answers())
-        losses, outcomes = self._score(on_device, HeldOutSource(former)), check.outcomes(on_device)
+        former = map(self.task.as_batch, check.former_answers())
+        losses, outcomes = self._score(weights, HeldOutSource(former)), check.outcomes(weights)
         founders = len(check.taught.keys() & self.task.questions)
         return ChatScores(
             losses, outcomes[: len(check.questions)], outcomes[len(check.questions) :], founders
@@ -178,9 +176,6 @@ class HeldOutScorer:
             return ChatCheck(
                 chat_format, task.model, taught=chain(task.questions, messages_in(task.held_out_texts()))
             )
-
-    def _on_device(self, weights: Mapping[str, Tensor]) -> dict[str, Tensor]:
-        return {name: tensor.to(self.task.device) for name, tensor in weights.items()}
 
     def _text_scorer(self, context: int) -> TextScorer:
         task = self.task
@@ -202,8 +197,7 @@ class HeldOutScorer:
         hashes = (weights_hash(weights[name].detach().flatten().cpu()) for name in sorted(weights))
         key = blake3(b"".join(hashes)).digest(), kind
         if key not in self._known:
-            remedy = "set measure = [] in config.toml; then resume from the last checkpoint: gossamer run"
-            with explain_out_of_memory("measuring the held-out loss", remedy=remedy):
+            with explain_out_of_memory("measuring the held-out loss", remedy=MEASURING_REMEDY):
                 self._known[key] = measure()
         losses = self._known.pop(key)  # Those in use, such as the base model's, are forgotten last.
         self._known = dict([*self._known.items(), (key, losses)][-REMEMBERED_MAX:])
@@ -234,23 +228,23 @@ class HeldOutScorer:
 
     @torch.inference_mode()
     def _measure(self, weights: Mapping[str, Tensor], bytes_max: int | None) -> DocumentLosses:
-        on_device, task = self._on_device(weights), self.task
+        task = self.task
         mixed = task.mixed_held_out() if isinstance(task, LanguageTask) and bytes_max is None else ()
-        first = self._score(on_device, HeldOutSource(task.held_out(bytes_max), task.overlap))
-        return replace(first, mixed=[self._score(on_device, each) for each in mixed])
+        first = self._score(weights, HeldOutSource(task.held_out(bytes_max), task.overlap))
+        return replace(first, mixed=[self._score(weights, each) for each in mixed])
 
-    def _score(self, on_device: dict[str, Tensor], source: HeldOutSource) -> DocumentLosses:
+    def _score(self, weights: Mapping[str, Tensor], source: HeldOutSource) -> DocumentLosses:
         batches, overlap, sequence_counts = source
         done = 0
 
         def work(batch: Batch) -> Tensor:
             nonlocal done
-            documents = _by_document(self.task, on_device, batch)
+            documents = _by_document(self.task, batch)
             done += round(float(documents[:, 1].sum()))
             self._show(f"read {pluralize(done, self.task.unit)}")
             return documents
 
-        parts = self._runner.evaluate(on_device, batches, work) if self._runner else [*map(work, batches)]
+        parts = self._runner.evaluate(weights, batches, work)
         if not parts:
             return DocumentLosses([], [])
         documents = torch.cat(parts)
@@ -269,7 +263,7 @@ def _first_batches(batches: Iterable[Batch], tokens: int) -> Iterator[Batch]:
             return
 
 
-def _by_document(task: Task, weights: dict[str, Tensor], batch: Batch) -> Tensor:
+def _by_document(task: Task, batch: Batch) -> Tensor:
     """Return a row with the summed loss and the number of targets for each document in ``batch``."""
     inputs, targets = batch
     if isinstance(inputs, PackedInputs) and inputs.positions is not None:
@@ -279,5 +273,5 @@ def _by_document(task: Task, weights: dict[str, Tensor], batch: Batch) -> Tensor
     else:
         numbers = torch.arange(len(targets)).repeat_interleave(targets[0].numel())
     numbers = numbers[targets.cpu().flatten() != IGNORE_INDEX]
-    sums, counts = numbers.bincount(target_losses(task.model, weights, batch).double()), numbers.bincount()
+    sums, counts = numbers.bincount(target_losses(task.model, batch).double()), numbers.bincount()
     return torch.stack([sums.double(), counts.double()], dim=1)[counts > 0]

@@ -1,8 +1,7 @@
 """Held-out loss and accuracy, computed the same way in every training mode."""
 
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterator
 from functools import partial
-from typing import Any
 
 import torch
 from blake3 import blake3
@@ -11,6 +10,7 @@ from torch.nn import functional as F
 
 from gossamer.training.data.batches.windows import IGNORE_INDEX, Batch
 from gossamer.training.data.documents import DataError
+from gossamer.training.inner.batch_runner import BatchRunner, plain_runner
 from gossamer.training.inner.execution import micro_batches
 from gossamer.training.inner.learner import HeldOutSample
 from gossamer.training.inner.loss import logit_chunks, summed_loss
@@ -29,50 +29,40 @@ SAMPLE_PIECES_MIN = 8
 """If the sample has enough rows, they come from at least this many places in the held-out data."""
 
 
-type RunBatches = Callable[[dict[str, Tensor], Iterable[Batch], Callable[[Batch], Any]], list[Any]]
-"""Applies a function that calls the model with these weights to the batches, or to consecutive parts of them."""
+def held_out_loss(
+    task: Task, weights: dict[str, Tensor], bytes_max: int | None, runner: BatchRunner | None = None
+) -> float:
+    """Return the mean fp32 cross-entropy per target over the held-out data, or about ``bytes_max`` of it."""
+    return _mean(summed_loss, task, weights, bytes_max, runner)
 
 
-def _run_whole(
-    _weights: dict[str, Tensor], batches: Iterable[Batch], work: Callable[[Batch], Any]
-) -> list[Any]:
-    return [work(batch) for batch in batches]
+def held_out_accuracy(task: Task, weights: dict[str, Tensor]) -> float:
+    return _mean(lambda logits, targets: (logits.argmax(-1) == targets).sum(), task, weights, None, None)
 
 
 @torch.inference_mode()
-def held_out_loss(
-    task: Task, weights: dict[str, Tensor], bytes_max: int | None, run: RunBatches = _run_whole
+def _mean(
+    summed: Callable[[Tensor, Tensor], Tensor],
+    task: Task,
+    weights: dict[str, Tensor],
+    bytes_max: int | None,
+    runner: BatchRunner | None,
 ) -> float:
-    """Return the mean fp32 cross-entropy per target over the held-out data, or about ``bytes_max`` of it."""
     require_held_out(task)
     total, count = 0.0, 0
 
     def add(batch: Batch) -> None:
         nonlocal total, count
-        for logits, targets in logit_chunks(task.model, weights, batch):
-            total += summed_loss(logits, targets).item()
+        for logits, targets in logit_chunks(task.model, batch):
+            total += summed(logits, targets).item()
             count += int((targets != IGNORE_INDEX).sum())
 
-    run(weights, task.held_out(bytes_max), add)
+    (runner or plain_runner(task.model)).evaluate(weights, task.held_out(bytes_max), add)
     return total / count
 
 
-@torch.inference_mode()
-def held_out_accuracy(task: Task, weights: dict[str, Tensor]) -> float:
-    require_held_out(task)
-    correct, count = 0, 0
-    for batch in task.held_out(None):
-        for logits, targets in logit_chunks(task.model, weights, batch):
-            correct += int((logits.argmax(-1) == targets).sum())
-            count += int((targets != IGNORE_INDEX).sum())
-    return correct / count
-
-
 def held_out_sample(
-    task: Task,
-    train: TrainSpec,
-    named: Callable[[Tensor | None], dict[str, Tensor]],
-    run: RunBatches = _run_whole,
+    task: Task, train: TrainSpec, named: Callable[[Tensor | None], dict[str, Tensor]], runner: BatchRunner
 ) -> HeldOutSample:
     """Choose evenly spaced rows of the held-out data. The choice depends only on that data and on ``train``.
 
@@ -91,8 +81,7 @@ def held_out_sample(
 
     @torch.inference_mode()
     def evaluate(batch: Batch, values: Tensor | None) -> Tensor:
-        weights = named(values)
-        return torch.cat(run(weights, [batch], partial(target_losses, task.model, weights)))
+        return torch.cat(runner.evaluate(named(values), [batch], partial(target_losses, task.model)))
 
     return HeldOutSample(
         digest=blake3(task.held_out_digest + targets.numpy().tobytes()).digest(),
@@ -116,9 +105,9 @@ def _pieces(task: Task, rows: int) -> Iterator[Batch]:
         yield from (piece for piece in micro_batches(batch, rows) if (piece[1] != IGNORE_INDEX).any())
 
 
-def target_losses(model: nn.Module, weights: dict[str, Tensor], batch: Batch) -> Tensor:
+def target_losses(model: nn.Module, batch: Batch) -> Tensor:
     losses = [
         F.cross_entropy(logits, targets, ignore_index=IGNORE_INDEX, reduction="none")
-        for logits, targets in logit_chunks(model, weights, batch)
+        for logits, targets in logit_chunks(model, batch)
     ]
     return torch.cat(losses)[batch[1].flatten() != IGNORE_INDEX].cpu()

@@ -12,12 +12,10 @@ Shape suffixes: N tokens, D width, V vocabulary.
 
 import math
 from collections.abc import Callable, Iterator
-from functools import partial
 from typing import Any
 
 import torch
 from torch import Tensor, nn
-from torch.func import functional_call
 from torch.nn import functional as F
 
 from gossamer.training.data.batches.windows import IGNORE_INDEX, Batch
@@ -55,19 +53,14 @@ def summed_loss(logits: Tensor, targets: Tensor) -> Tensor:
     )
 
 
-def logit_chunks(
-    model: nn.Module, weights: dict[str, Tensor], batch: Batch
-) -> Iterator[tuple[Tensor, Tensor]]:
-    """Yield fp32 logits (N, V) and their targets (N,), for evaluation. ``weights`` replace the model's own."""
+def logit_chunks(model: nn.Module, batch: Batch) -> Iterator[tuple[Tensor, Tensor]]:
+    """Yield fp32 logits (N, V) and their targets (N,), for evaluation."""
     inputs, targets_N = batch[0], batch[1].flatten()
-    # functional_call adds a noticeable cost to the short forward passes of one-byte mode.
-    forward: Callable[[Any], Tensor] = partial(_call_with, model, weights) if weights else model
     head, size = _chunking(model, batch, is_training=False)
     if head is None:
-        yield forward(inputs).flatten(0, -2).float(), targets_N
+        yield model(inputs).flatten(0, -2).float(), targets_N
         return
-    head = head.with_weights(model, weights)
-    hidden_ND = forward(inputs._replace(skips_head=True)).flatten(0, -2)
+    hidden_ND = model(inputs._replace(skips_head=True)).flatten(0, -2)
     for hidden, targets in zip(torch.split(hidden_ND, size), torch.split(targets_N, size), strict=True):
         yield head.logits(hidden).float(), targets
 
@@ -113,11 +106,6 @@ def accumulate_gradient(
     return loss
 
 
-def _call_with(model: nn.Module, weights: dict[str, Tensor], inputs: Any) -> Tensor:
-    outputs: Tensor = functional_call(model, weights, (inputs,))
-    return outputs
-
-
 def _by_token(batch: Batch) -> Tensor:
     return batch[1].flatten() if getattr(batch[0], "logit_indices", None) is None else batch[1]
 
@@ -138,16 +126,16 @@ def _chunking(model: Any, batch: Batch, *, is_training: bool) -> tuple[OutputHea
 
 
 def _suits_torch(head: OutputHead) -> bool:
-    is_plain = head.is_linear and head.deltas is None and head.weight.dtype == torch.float32
-    return is_plain and not needs_parts(head.weight) and hasattr(nn, "LinearCrossEntropyOptions")
+    is_plain = head.is_linear and type(head.layer) is nn.Linear and head.layer.weight.dtype == torch.float32
+    return is_plain and not needs_parts(head.layer.weight) and hasattr(nn, "LinearCrossEntropyOptions")
 
 
 def _torch_loss(head: OutputHead, hidden_ND: Tensor, targets_N: Tensor, size: int) -> Tensor:
     return F.linear_cross_entropy(
         hidden_ND,
-        head.weight,
+        head.layer.weight,
         targets_N,
-        linear_bias=head.bias,
+        linear_bias=head.layer.bias,
         reduction="sum",
         ignore_index=IGNORE_INDEX,
         options=nn.LinearCrossEntropyOptions(batch_chunk_size=size),

@@ -40,7 +40,7 @@ from gossamer.training.devices.selection import resolve_device
 from gossamer.training.devices.unused_gpu import UnusedGpu, find_unused_gpu
 from gossamer.training.inner.batch_runner import BatchRunner
 from gossamer.training.inner.checks.device_check import check_optimizer
-from gossamer.training.inner.document_losses import DocumentLosses, HeldOutScorer
+from gossamer.training.inner.document_losses import MEASURING_REMEDY, DocumentLosses, HeldOutScorer
 from gossamer.training.inner.dropped_steps import DroppedSteps
 from gossamer.training.inner.evaluation import held_out_accuracy, held_out_loss, held_out_sample
 from gossamer.training.inner.execution import micro_batches, rows_in
@@ -225,9 +225,7 @@ class Trainer:
         """Turn fp16 off if the model overflows in it. Steps check this too, but an evaluation may come first."""
         batches = micro_batches(self.task.batch(0), self._runner.rows)
         with self.precision.autocast():
-            losses = [
-                summed_loss(*chunk) for batch in batches for chunk in logit_chunks(self._model, {}, batch)
-            ]
+            losses = [summed_loss(*chunk) for batch in batches for chunk in logit_chunks(self._model, batch)]
         if not all(loss.isfinite() for loss in losses):
             self.precision.turn_off_fp16()
             if isinstance(self.task, TunedModel):
@@ -507,9 +505,8 @@ class Trainer:
 
     def evaluate(self, values: Tensor | None = None, *, bytes_max: int | None = None) -> float:
         """Return the held-out loss per ``unit``. Nodes with the same held-out data evaluate on the same subset."""
-        run = self._runner.evaluate
         return self._evaluate_within_memory(
-            lambda: held_out_loss(self.task, self._weights(values), bytes_max, run)
+            held_out_loss, self.task, self._weights(values), bytes_max, self._runner
         )
 
     @cached_property
@@ -517,17 +514,16 @@ class Trainer:
         return HeldOutScorer(self.task, self._runner)
 
     def document_losses(self, values: Tensor | None = None) -> DocumentLosses:
-        return self.scorer.losses(self.layout.views(self._live if values is None else values))
+        return self.scorer.losses(self._weights(values))
 
     def held_out_sample(self) -> HeldOutSample:
-        sample = held_out_sample(self.task, self.spec.train, self._weights, self._runner.evaluate)
+        sample = held_out_sample(self.task, self.spec.train, self._weights, self._runner)
         return replace(
             sample, pieces=[partial(self._evaluate_within_memory, piece) for piece in sample.pieces]
         )
 
     def _evaluate_within_memory[T](self, evaluate: Callable[..., T], *arguments: object) -> T:
-        remedy = "set measure = [] in config.toml; then resume from the last checkpoint: gossamer run"
-        with explain_out_of_memory("measuring the held-out loss", remedy=remedy):
+        with explain_out_of_memory("measuring the held-out loss", remedy=MEASURING_REMEDY):
             return self._runner.within_memory(partial(evaluate, *arguments), is_evaluation=True)
 
     def accuracy(self, values: Tensor | None = None) -> float:
@@ -535,7 +531,7 @@ class Trainer:
 
     @torch.inference_mode()
     def _weights(self, values: Tensor | None) -> dict[str, Tensor]:
-        return self.layout.views(self._live if values is None else values.to(self.device))
+        return self.layout.views(self._live if values is None else values)
 
     def save(self) -> bytes:
         return b"".join(map(bytes, self.snapshot()))

@@ -167,7 +167,7 @@ class OneByteLearner:
         losses: list[float] = []
 
         def loss() -> Tensor:
-            sums = [summed_loss(*chunk) for chunk in logit_chunks(self.task.model, {}, batch)]
+            sums = [summed_loss(*chunk) for chunk in logit_chunks(self.task.model, batch)]
             value = torch.stack(sums).sum() / count
             losses.append(value.item())
             return value

@@ -117,7 +117,7 @@ class SubspaceTrainer(Trainer):
 
         def summed(part: Batch) -> Tensor:
             with self.precision.autocast():
-                return torch.stack([summed_loss(*each) for each in logit_chunks(self._model, {}, part)]).sum()
+                return torch.stack([summed_loss(*each) for each in logit_chunks(self._model, part)]).sum()
 
         with explain_out_of_memory("training", remedy=self._remedy):
             losses = self._runner.within_memory(partial(self._runner.train, step.batches, summed))

@@ -67,7 +67,7 @@ def mezo_loss(job: Job, kind: str, *, rate: float, cpu_s: float, bytes_max: int 
         batch, move, losses = task.batch(step), perturber(keys.key(step), words, flat.device), []
         for distance in (MEZO_EPSILON, -2 * MEZO_EPSILON):
             move(flat, 0, distance, flat)
-            total = sum(summed_loss(*chunk) for chunk in logit_chunks(task.model, {}, batch))
+            total = sum(summed_loss(*chunk) for chunk in logit_chunks(task.model, batch))
             losses.append(float(total / (batch[1] != IGNORE_INDEX).sum()))
         move(flat, 0, MEZO_EPSILON - rate * (losses[0] - losses[1]) / (2 * MEZO_EPSILON), flat)
     return held_out_loss(task, {}, bytes_max), step

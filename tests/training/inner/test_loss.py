@@ -9,6 +9,7 @@ from torch.utils._python_dispatch import TorchDispatchMode
 
 from gossamer.training.data.batches.windows import IGNORE_INDEX
 from gossamer.training.inner import loss
+from gossamer.training.inner.batch_runner import plain_runner
 from gossamer.training.inner.loss import accumulate_gradient, chunk_tokens, logit_chunks, summed_loss
 from gossamer.training.inner.precision import MixedPrecision
 from gossamer.training.models.forward.packed_inputs import PackedInputs, output_head_of, take_packed_inputs
@@ -160,7 +161,7 @@ def test_evaluation_uses_the_given_weights_for_the_head(kind):
     weights = {
         name: parameter + 0.1 * torch.randn_like(parameter) for name, parameter in model.named_parameters()
     }
-    chunks = list(logit_chunks(model, weights, batch))
+    (chunks,) = plain_runner(model).evaluate(weights, [batch], lambda each: list(logit_chunks(model, each)))
     assert [len(logits) for logits, _ in chunks] == [5, 5, 5, 5, 4]
     expected = summed_loss(functional_call(model, weights, (batch[0],)), batch[1])
     assert sum(summed_loss(*chunk).item() for chunk in chunks) == pytest.approx(expected.item(), rel=1e-5)

@@ -64,7 +64,7 @@ class TextScorer:
     encoder: PassageEncoder
     device: torch.device
     context: int
-    runner: BatchRunner | None = None
+    runner: BatchRunner
     progress: Progress = lambda _done, _total: None
 
     def score_sample(self, weights: Mapping[str, Tensor], sample: Sample) -> Scores:
@@ -116,21 +116,21 @@ class TextScorer:
             rows = ([[windows[number] for number in row] for row in batch] for batch in batches)
             return self._run(weights, map(self._batch, rows), int(ends[-1]))
 
-        losses = self.runner.within_memory(run, is_evaluation=True) if self.runner else run()
+        losses = self.runner.within_memory(run, is_evaluation=True)
         by_number = dict(zip(order, np.split(losses.numpy(), ends[:-1]), strict=True))
         return [by_number[number] for number in range(len(windows))]
 
     @torch.inference_mode()
     def _run(self, weights: Mapping[str, Tensor], batches: Iterable[Batch], total: int) -> Tensor:
-        given, done = {name: tensor.to(self.device) for name, tensor in weights.items()}, 0
+        done = 0
 
         def work(batch: Batch) -> Tensor:
             nonlocal done
-            losses = target_losses(self.model, given, batch)
+            losses = target_losses(self.model, batch)
             self.progress(done := done + len(losses), total)
             return losses
 
-        return torch.cat(self.runner.evaluate(given, batches, work) if self.runner else [*map(work, batches)])
+        return torch.cat(self.runner.evaluate(weights, batches, work))
 
     def _batch(self, rows: list[list[Window]]) -> Batch:
         packed = padded(rows, self.context, shape_multiple(self.device))

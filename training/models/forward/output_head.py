@@ -6,15 +6,12 @@ model returns.
 """
 
 import math
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any
 
 import torch
 from torch import Tensor, nn
-
-from gossamer.training.models.adapters.token_deltas import add_to_logits
-from gossamer.training.models.forward.head_product import head_product
 
 _TINY, _HUGE = 2.0**-12, 2.0**30
 """A soft cap leaves the first value unchanged and turns the second into the cap itself."""
@@ -24,14 +21,11 @@ _TOLERANCE = 1e-4
 
 @dataclass(frozen=True, slots=True)
 class OutputHead:
-    """Computes ``cap * tanh(scale * linear(hidden) / cap)``, or ``scale * linear(hidden)`` without a cap."""
+    """Computes ``cap * tanh(scale * layer(hidden) / cap)``, or ``scale * layer(hidden)`` without a cap."""
 
-    weight: Tensor
-    bias: Tensor | None
+    layer: nn.Linear
     scale: float = 1.0
     cap: float | None = None
-    deltas: tuple[Tensor, Tensor] | None = None
-    """The ids and the deltas of trained tokens (``training.models.token_deltas``)."""
 
     @property
     def is_linear(self) -> bool:
@@ -39,9 +33,7 @@ class OutputHead:
 
     def logits(self, hidden: Tensor) -> Tensor:
         """A linear head leaves them in the dtype of the product, so that a compiled loss can fuse their conversion."""
-        values = head_product(hidden, self.weight, self.bias)
-        if self.deltas is not None:
-            values = add_to_logits(values, hidden, *self.deltas)
+        values = self.layer.forward(hidden)
         return values if self.is_linear else self.transform(values.float())
 
     def transform(self, values: Tensor) -> Tensor:
@@ -49,20 +41,12 @@ class OutputHead:
             return (values * (self.scale / self.cap)).tanh() * self.cap
         return values if self.is_linear else values * self.scale
 
-    def with_weights(self, model: nn.Module, weights: Mapping[str, Tensor]) -> OutputHead:
-        """Return the head that ``model`` has under ``functional_call(model, weights)``."""
-        given = {id(tensor): weights[name] for name, tensor in model.named_parameters() if name in weights}
-        bias = given.get(id(self.bias), self.bias)
-        deltas = self.deltas and (self.deltas[0], given.get(id(self.deltas[1]), self.deltas[1]))
-        return OutputHead(given.get(id(self.weight), self.weight), bias, self.scale, self.cap, deltas)
-
 
 @torch.no_grad()
 def probe_output_head(model: Any, run: Callable[[], Tensor]) -> OutputHead | None:
     """Return the head of ``model``, or None if it has another form. ``run`` returns the logits of one token."""
     layer = model.get_output_embeddings()
-    trained = getattr(layer, "token_deltas", None)
-    if type(layer) is not nn.Linear and trained is None:
+    if type(layer) is not nn.Linear and not hasattr(layer, "token_deltas"):
         return None
     values = torch.linspace(-_RAMP_MAX, _RAMP_MAX, layer.out_features)
     values[:2] = torch.tensor([_TINY, _HUGE])
@@ -72,5 +56,5 @@ def probe_output_head(model: Any, run: Callable[[], Tensor]) -> OutputHead | Non
     if results.shape != values.shape or not (scale > 0 and largest > 0):
         return None
     cap = None if math.isclose(largest, scale * _HUGE, rel_tol=_TOLERANCE) else largest
-    head = OutputHead(layer.weight, layer.bias, scale, cap, trained and (trained.index, trained.weight))
+    head = OutputHead(layer, scale, cap)
     return head if torch.allclose(head.transform(values), results, rtol=_TOLERANCE) else None
