@@ -16,9 +16,9 @@ def custom_spec(home: Home, run: bytes | None = None) -> RunSpec | None:
     return past.spec if past is not None and past.spec.is_custom else None
 
 
-def refuse_custom_run(home: Home, what: str) -> None:
+def refuse_custom_run(home: Home, what: str, run: bytes | None = None) -> None:
     """Raise SpecError if users' programs train the run, whether or not its node is up. ``what`` follows its name."""
     from gossamer.training.spec.run_spec import needs_program
 
-    if (spec := custom_spec(home)) is not None:
+    if (spec := custom_spec(home, run)) is not None:
         raise needs_program(spec, what)

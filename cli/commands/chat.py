@@ -2,8 +2,9 @@
 
 import contextlib
 import sys
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from dataclasses import dataclass
+from functools import partial
 from typing import TYPE_CHECKING, Annotated, Any
 
 import msgspec
@@ -13,15 +14,9 @@ from rich.markup import escape
 
 from gossamer.cli.commands.log import WORK_TIMEOUT_S
 from gossamer.cli.common import CommandContext
-from gossamer.cli.custom_runs import refuse_custom_run
 from gossamer.cli.inputs.chat_input import checked_text, read_piped, read_typed, read_unedited
-from gossamer.cli.inputs.model_source import ModelOptions, reading_stored
-from gossamer.cli.inputs.run_ids import find_run
-from gossamer.cli.inputs.weights import (
-    WEIGHTS_NAMES,
-    model_kind,
-    print_choice,
-)
+from gossamer.cli.inputs.model_source import ModelOptions, of_run
+from gossamer.cli.inputs.weights import WEIGHTS_NAMES, model_kind, print_choice
 from gossamer.cli.views.model_text import model_text
 from gossamer.common.errors import GossamerError
 from gossamer.common.formatting import pluralize
@@ -39,6 +34,7 @@ from gossamer.node.model.chat_request import (
 
 if TYPE_CHECKING:
     from gossamer.node.model.chat_models import LoadedModel
+    from gossamer.node.runs.past_runs import PastRun
 
 type Ask = Callable[[Chat, Callable[[ChatPart], None]], ChatReply]
 """Answers a request, and passes the answer's parts to a callback as they are generated."""
@@ -114,13 +110,24 @@ def chat(
         seed=options.seed,
     )
     system = checked_text(options.system)
-    with _open_model(common, source, request) as (ask, description):
+
+    def converse(ask: Ask, ready: ChatReply, owner: str) -> None:
+        print_choice(common, request.which, ready.which)
         session = _Session(common, ask, request, system)
         if question is None:
+            description = source.model or f"{owner} {WEIGHTS_NAMES[str(ready.which)]}"
             common.hint(f"chatting with {description}; /help lists the commands, Ctrl-D leaves")
             session.interact()
         else:
             session.answer(question)
+
+    found = _reply_or_model(common, source, request, ChatReply)
+    if isinstance(found, ChatReply):
+        converse(partial(_ask_node, common), found, "the running node's")
+        return
+    with contextlib.closing(found):
+        owner = f"{found.spec.name}'s" if found.spec and source.run else "the stopped node's"
+        converse(found.answer, found.answer(request, lambda _: None), owner)
 
 
 def sample(
@@ -151,51 +158,15 @@ def sample(
     """
     source.check(prompt)
     which = source.which and model_kind(source.which)
-    answer = _sample_text(
-        common, source, Sample(prompt=prompt, count=count, temperature=temperature, which=which, raw=raw)
-    )
+    request = Sample(prompt=prompt, count=count, temperature=temperature, which=which, raw=raw)
+    answer: dict[str, Any] | LoadedModel = _reply_or_model(common, source, request, dict)
+    if not isinstance(answer, dict):
+        with contextlib.closing(answer), common.activity("generating text"):
+            answer = answer.sample(request)
     print_choice(common, which, answer.get("which"))
     if answer.get("question") and not prompt:
         common.hint(f"> {answer['question']}")
     common.print(answer, escape(model_text(answer["text"])))
-
-
-def _sample_text(common: CommandContext, source: ModelOptions, request: Sample) -> dict[str, Any]:
-    from gossamer.node.daemon.control.socket import NoDaemon
-
-    home = common.home
-    if source.model is not None:
-        common.show_log()
-        with common.activity("generating text"):
-            from gossamer.node.model.samples import sample_named
-
-            return sample_named(source.model, source.base, source.settings(home), request)
-    if source.run is not None and (earlier := find_run(home, source.run)).id != home.remembered_run():
-        return _sample_stored(common, source, request, earlier.id, None)
-    refuse_custom_run(home, "has a model that the node cannot run")
-    try:
-        with common.activity("generating text"):
-            answer: dict[str, Any] = common.request("sample", request, timeout_s=WORK_TIMEOUT_S)
-    except NoDaemon as error:
-        if home.lock_holder() is not None:
-            raise
-        return _sample_stored(common, source, request, home.remembered_run(), error)
-    return answer
-
-
-def _sample_stored(
-    common: CommandContext,
-    source: ModelOptions,
-    request: Sample,
-    run_id: bytes | None,
-    missing: GossamerError | None,
-) -> dict[str, Any]:
-    import trio
-
-    with reading_stored(common.home, run_id, missing, "sample") as run, common.activity("generating text"):
-        from gossamer.node.model.samples import sample_stored
-
-        return trio.run(sample_stored, common.home, run, source.settings(common.home), request)
 
 
 def _single_question(message: str) -> str | None:
@@ -210,38 +181,34 @@ def _single_question(message: str) -> str | None:
     return question
 
 
-@contextlib.contextmanager
-def _open_model(common: CommandContext, source: ModelOptions, request: Chat) -> Iterator[tuple[Ask, str]]:
-    """Yield the function that answers, and a description of the model. Raises GossamerError if it cannot chat."""
-    from gossamer.node.daemon.control.socket import NoDaemon
+def _reply_or_model[T](
+    common: CommandContext, source: ModelOptions, request: Chat | Sample, reply: type[T]
+) -> T | LoadedModel:
+    """Send ``request`` to the node if it has the model, and otherwise load that."""
+    home, must_chat = common.home, isinstance(request, Chat)
+    verb, activity = ("chat", "waiting for the node") if must_chat else ("sample", "generating text")
 
-    home, owner = common.home, "the stopped node's"
-    if source.model is not None:
-        model = _load_folder(common, source.model, source)
-    elif source.run is not None and (earlier := find_run(home, source.run)).id != home.remembered_run():
-        model, owner = _load_stored(common, source, earlier.id, None), f"{earlier.spec.name}'s"
-    else:
-        try:
-            ready = _check_node(common, request)
-        except NoDaemon as error:
-            if home.lock_holder() is not None:
-                raise
-            model = _load_stored(common, source, home.remembered_run(), error)
-        else:
-            assert ready.which is not None
-            print_choice(common, request.which, ready.which)
-            weights = WEIGHTS_NAMES[ready.which]
-            yield lambda chat, show: _ask_node(common, chat, show), f"the running node's {weights}"
-            return
-    with contextlib.closing(model):
-        model.format.context(request.context)
-        print_choice(common, request.which, model.which)
-        yield model.answer, source.model or f"{owner} {WEIGHTS_NAMES[str(model.which)]}"
+    def ask_node() -> T | LoadedModel:
+        with common.activity(activity):
+            return common.request(verb, request, result_type=reply, timeout_s=WORK_TIMEOUT_S)
 
+    def load(run: PastRun) -> T | LoadedModel:
+        import trio
 
-def _check_node(common: CommandContext, request: Chat) -> ChatReply:
-    with common.activity("waiting for the node"):
-        return common.request("chat", request, result_type=ChatReply, timeout_s=WORK_TIMEOUT_S)
+        with common.activity("loading the model"):
+            from gossamer.node.model.chat_models import load_last_result
+
+            return trio.run(load_last_result, home, run, request.which, source.settings(home), must_chat)
+
+    if source.model is None:
+        return of_run(
+            common, source.run, ask_node, load, f"or {verb} with an export: gossamer {verb} --model FOLDER"
+        )
+    common.show_log()
+    with common.activity("loading the model"):
+        from gossamer.node.model.chat_models import load_named
+
+        return load_named(source.model, source.base, source.settings(home), must_chat)
 
 
 def _ask_node(common: CommandContext, request: Chat, show: Callable[[ChatPart], None]) -> ChatReply:
@@ -255,26 +222,6 @@ def _ask_node(common: CommandContext, request: Chat, show: Callable[[ChatPart], 
         timeout_s=WORK_TIMEOUT_S,
         on_part=lambda part: show(msgspec.convert(part, ChatPart)),
     )
-
-
-def _load_folder(common: CommandContext, name: str, source: ModelOptions) -> LoadedModel:
-    common.show_log()
-    with common.activity("loading the model"):
-        from gossamer.node.model.chat_models import load_named
-
-        return load_named(name, source.base, source.settings(common.home))
-
-
-def _load_stored(
-    common: CommandContext, source: ModelOptions, run_id: bytes | None, missing: GossamerError | None
-) -> LoadedModel:
-    import trio
-
-    with reading_stored(common.home, run_id, missing, "chat") as run, common.activity("loading the model"):
-        from gossamer.node.model.chat_models import load_last_result
-
-        which = source.which and model_kind(source.which)
-        return trio.run(load_last_result, common.home, run, which, source.settings(common.home))
 
 
 class _Session:

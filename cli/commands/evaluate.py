@@ -1,8 +1,6 @@
 """``gossamer eval``, which scores models on any text, or measures a run's held-out loss."""
 
-import contextlib
 import os
-from collections.abc import Callable
 from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
@@ -12,17 +10,10 @@ import typer
 
 from gossamer.cli.commands.log import WORK_TIMEOUT_S
 from gossamer.cli.common import CommandContext, path_option
-from gossamer.cli.custom_runs import refuse_custom_run
 from gossamer.cli.inputs.data_options import ColumnsOption, PairColumnsOption
-from gossamer.cli.inputs.run_ids import StoredRun, check_is_current, find_run
-from gossamer.cli.inputs.weights import (
-    DEFAULT_HELP,
-    MODEL_HELP,
-    WEIGHTS_NAMES,
-    ModelChoice,
-    model_kind,
-    print_choice,
-)
+from gossamer.cli.inputs.model_source import of_run
+from gossamer.cli.inputs.run_ids import StoredRun, find_run
+from gossamer.cli.inputs.weights import WEIGHTS_NAMES, ModelChoice, WhichModel, model_kind, print_choice
 from gossamer.node.description.texts import unmerged_text
 from gossamer.node.home.config_file import load_config
 
@@ -79,13 +70,7 @@ def evaluate(
     common: CommandContext,
     *,
     options: ScoreOptions,
-    which: Annotated[
-        ModelChoice | None,
-        typer.Option(
-            "--which",
-            help=f"{MODEL_HELP} {DEFAULT_HELP}",
-        ),
-    ] = None,
+    which: WhichModel = None,
     bytes_max: Annotated[
         int | None,
         typer.Option(
@@ -109,7 +94,7 @@ def evaluate(
     request = Evaluate(which=which and model_kind(which), bytes_max=bytes_max)
     with common.activity("measuring the held-out loss"):
         ask = partial(common.request, "evaluate", request, timeout_s=WORK_TIMEOUT_S)
-        answer = _of_run(common, run, ask, partial(_measure_stored, common, request))
+        answer = of_run(common, run, ask, partial(_measure_stored, common, request))
     bits = f"{value:.4f} bits per byte, " if (value := answer.get("bits_per_byte")) else ""
     text = (
         f"loss  {answer['loss']:.4f} per {answer['unit']}, {bits}"
@@ -177,7 +162,6 @@ def _score_run(
 ) -> tuple[list[ScoreRow], list[str]]:
     """Return the rows of the run's base and of its model, and the lines that follow them."""
     from gossamer.cli.commands import scoring
-    from gossamer.node.daemon.control.socket import NoDaemon
     from gossamer.node.runs.past_runs import last_stored_run
     from gossamer.node.runs.run_options import load_run_config
     from gossamer.training.spec.models import HuggingFaceSpec
@@ -188,37 +172,11 @@ def _score_run(
         config = load_run_config(home, run.id, os.environ, flags).config
         return scoring.score_stored(common, run, kind, replace(job, config=config))
 
-    try:
-        rows = _of_run(common, name, partial(scoring.score_on_node, common, kind, job), from_disk)
-    except NoDaemon as error:
-        error.fixes.append("or name the models to score: --model NAME")
-        raise
+    on_node = partial(scoring.score_on_node, common, kind, job)
+    rows = of_run(common, name, on_node, from_disk, "or name the models to score: --model NAME")
     run = last_stored_run(home) if name is None else find_run(home, name)
     has_export = run is not None and isinstance(run.spec.model, HuggingFaceSpec)
     return rows, scoring.lm_eval_lines_of_run(name) if has_export else []
-
-
-def _of_run[T](
-    common: CommandContext, name: str | None, on_node: Callable[[], T], from_disk: Callable[[PastRun], T]
-) -> T:
-    """Ask the node if it is in the run, and otherwise use the run's folder."""
-    from gossamer.node.daemon.control.socket import NoDaemon
-    from gossamer.node.runs.past_runs import has_model, last_stored_run
-
-    home = common.home
-    try:
-        check_is_current(home, name)
-        refuse_custom_run(home, "cannot be evaluated by the node")
-        return on_node()
-    except NoDaemon as error:
-        run = last_stored_run(home) if name is None else find_run(home, name)
-        if run is not None and run.spec.probes_weights:
-            error.why = "in one-byte mode without adapters, only a running node has the weights"
-        if run is None or not has_model(home, run) or run.spec.probes_weights or run.spec.is_custom:
-            raise
-        if run.id == home.remembered_run() and home.lock_holder() is not None:
-            raise
-    return from_disk(run)
 
 
 def _measure_stored(common: CommandContext, request: Evaluate, run: PastRun) -> dict[str, Any]:
@@ -234,10 +192,8 @@ def _measure_stored(common: CommandContext, request: Evaluate, run: PastRun) -> 
     if run.spec.is_closed:
         common.hint(f"note  {MAYBE_TRAINED}")
     config = load_run_config(home, run.id, os.environ).config
-    # A running node touches only its own run's folder.
-    with home.lock() if home.lock_holder() is None else contextlib.nullcontext(), home.translate_errors():
-        try:
-            return trio.run(evaluate_stored, home, run, config, request.which, request.bytes_max)
-        except DataError as error:
-            error.fixes.append(f"to tell eval where the data is, set data_path in {home.config_file}")
-            raise
+    try:
+        return trio.run(evaluate_stored, home, run, config, request.which, request.bytes_max)
+    except DataError as error:
+        error.fixes.append(f"to tell eval where the data is, set data_path in {home.config_file}")
+        raise

@@ -1,6 +1,5 @@
 """The part of ``gossamer eval`` that scores models on the user's text and sentence pairs."""
 
-import contextlib
 import gc
 import os
 import tempfile
@@ -82,11 +81,8 @@ def score_named(
 def score_stored(
     common: CommandContext, run: PastRun, which: ModelKind | None, job: ScoreJob
 ) -> list[ScoreRow]:
-    home = common.home
     common.doing("loading the model")
-    # A running node touches only its own run's folder.
-    with home.lock() if home.lock_holder() is None else contextlib.nullcontext(), home.translate_errors():
-        return _with_names(trio.run(job.score_stored, home, run, which))
+    return _with_names(trio.run(job.score_stored, common.home, run, which))
 
 
 def score_on_node(common: CommandContext, which: ModelKind | None, job: ScoreJob) -> list[ScoreRow]:

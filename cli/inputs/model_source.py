@@ -1,18 +1,18 @@
-"""The options with which ``chat`` and ``sample`` choose a model."""
+"""How ``chat``, ``sample`` and ``eval`` find their model."""
 
 import contextlib
 import os
-from collections.abc import Iterator
+from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from gossamer.cli.common import path_option
-from gossamer.cli.inputs.run_ids import StoredRun
-from gossamer.cli.inputs.weights import DEFAULT_HELP, MODEL_HELP, ModelChoice
-from gossamer.common.errors import GossamerError
+from gossamer.cli.common import CommandContext, path_option
+from gossamer.cli.custom_runs import refuse_custom_run
+from gossamer.cli.inputs.run_ids import StoredRun, check_is_current, find_run
+from gossamer.cli.inputs.weights import WhichModel
 from gossamer.common.system import shell
 from gossamer.node.home.config import NodeConfig
 from gossamer.node.home.config_file import load_config
@@ -41,13 +41,7 @@ class ModelOptions:
             help="Base model for the adapters in --model. Defaults to the one that they name.",
         ),
     ] = None
-    which: Annotated[
-        ModelChoice | None,
-        typer.Option(
-            "--which",
-            help=f"{MODEL_HELP} {DEFAULT_HELP}",
-        ),
-    ] = None
+    which: WhichModel = None
     device: Annotated[
         str | None,
         typer.Option(
@@ -80,26 +74,31 @@ class ModelOptions:
         return load_config(home.config_file, os.environ, {"device": self.device}).config
 
 
-@contextlib.contextmanager
-def reading_stored(
-    home: Home, run_id: bytes | None, missing: GossamerError | None, verb: str
-) -> Iterator[PastRun]:
-    """Yield a run that no node is in. If its weights are not on disk, raise ``missing``, or else a like error."""
-    from gossamer.node.runs.past_runs import has_model, past_run
-    from gossamer.training.spec.run_spec import needs_program
+def of_run[T](
+    common: CommandContext,
+    name: str | None,
+    on_node: Callable[[], T],
+    from_disk: Callable[[PastRun], T],
+    *fixes: str,
+) -> T:
+    """Ask the node if it is in the run, and otherwise use the run's folder. ``fixes`` apply if neither has a model."""
+    from gossamer.node.daemon.control.socket import NoDaemon
+    from gossamer.node.runs.past_runs import has_model, last_stored_run
 
-    run = past_run(home, run_id)
-    if run is not None and run.spec.is_custom:
-        raise needs_program(run.spec, f"has a model that Gossamer cannot {verb} with")
-    if run is None or not has_model(home, run) or run.spec.probes_weights:
-        if missing is None:
-            assert run is not None
-            missing = GossamerError(
-                f"the run {run.spec.name} has no weights to {verb} with in this home",
-                fix=f"start its node: gossamer run --run {run.id.hex()[:16]}",
-            )
-        missing.fixes.append(f"or {verb} with an export: gossamer {verb} --model FOLDER")
-        raise missing
+    home, named = common.home, None if name is None else find_run(common.home, name)
+    refuse_custom_run(home, "has a model that the node cannot run", named.id if named else None)
+    try:
+        check_is_current(home, name)
+        return on_node()
+    except NoDaemon as error:
+        run = named or last_stored_run(home)
+        if run is not None and run.spec.probes_weights:
+            error.why = "in one-byte mode without adapters, only a running node has the weights"
+        if run is None or not has_model(home, run) or run.spec.probes_weights:
+            error.fixes += fixes
+            raise
+        if run.id == home.remembered_run() and home.lock_holder() is not None:
+            raise
     # A running node touches only its own run's folder.
     with home.lock() if home.lock_holder() is None else contextlib.nullcontext(), home.translate_errors():
-        yield run
+        return from_disk(run)

@@ -1,6 +1,8 @@
 """The values of ``--which``."""
 
-from typing import Literal
+from typing import Annotated, Literal
+
+import typer
 
 from gossamer.cli.common import CommandContext
 
@@ -13,6 +15,7 @@ WEIGHTS_HELP = (
 )
 MODEL_HELP = f"{WEIGHTS_HELP.removesuffix('.')}, 'base' for the model before the first run."
 DEFAULT_HELP = "Defaults to the last merge, unless the best is clearly better."
+WhichModel = Annotated[ModelChoice | None, typer.Option("--which", help=f"{MODEL_HELP} {DEFAULT_HELP}")]
 WEIGHTS_NAMES = {
     "anchor": "merged weights",
     "best": "best merge",

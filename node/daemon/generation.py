@@ -2,14 +2,12 @@
 
 import contextlib
 import itertools
-from collections.abc import AsyncIterator
 from functools import partial
 from types import NoneType
 from typing import Any
 
 import trio
 from msgspec.structs import replace
-from torch import Tensor
 
 from gossamer.common.errors import GossamerError
 from gossamer.node.daemon.control.socket import SendPart, Streamed
@@ -22,11 +20,10 @@ from gossamer.node.model.requests import (
     AdvanceAnswer,
     BeginAnswer,
     CheckChat,
-    ContinueText,
     EndAnswer,
     Generated,
+    WriteSample,
 )
-from gossamer.node.model.weights import ModelKind
 from gossamer.node.node import Node
 
 ANSWERS_AT_ONCE = 2
@@ -51,48 +48,22 @@ class TextGenerator:
             which, weights = await read_weights(self._node, request.which)
             if not request.messages:
                 return ChatReply(context=context, which=which)
-            async with self._answer(request, which, weights.tensors) as (advance, dropped):
+            number = next(self._numbers)
+            try:
+                dropped = await self._model.ask(BeginAnswer(number, request, which), int, weights.tensors)
                 await send(ChatPart(dropped=dropped))
                 while True:
-                    piece = await self._model.ask(advance, Generated)
+                    piece = await self._model.ask(AdvanceAnswer(number), Generated)
                     await send(ChatPart(text=piece.text))  # Sending also detects that the client has left.
                     if piece.reply is not None:
                         return piece.reply
+            finally:
+                with trio.move_on_after(END_ANSWER_S, shield=True), contextlib.suppress(GossamerError):
+                    await self._model.ask(EndAnswer(number), NoneType)
 
     async def sample(self, request: Sample) -> dict[str, Any]:
-        question = request.question(chats=self._model.facts.is_chat_run)
         async with self._answers:
             which, weights = await read_weights(self._node, request.which)
-            if question is None:
-                continuation = ContinueText(request.prompt, request.count, request.temperature)
-                generated = await self._model.ask(continuation, Generated, weights.tensors)
-            else:
-                generated = await self._answer_question(
-                    question, weights.tensors, replace(request, which=which)
-                )
-        return {"text": generated.text, "cpu_s": generated.cpu_s, "question": question, "which": which}
-
-    async def _answer_question(self, question: str, weights: dict[str, Tensor], request: Sample) -> Generated:
-        """Return at most ``request.count`` bytes of the answer."""
-        assert request.which is not None
-        chat = request.as_chat(question, self._node.spec.seed)
-        text, cpu_s, reply = b"", 0.0, None
-        async with self._answer(chat, request.which, weights) as (advance, _):
-            while reply is None and len(text) < request.count:
-                piece = await self._model.ask(advance, Generated)
-                text, cpu_s, reply = text + piece.text.encode(), cpu_s + piece.cpu_s, piece.reply
-        return Generated(text[: request.count].decode(errors="ignore"), cpu_s)
-
-    @contextlib.asynccontextmanager
-    async def _answer(
-        self, chat: Chat, which: ModelKind, weights: dict[str, Tensor]
-    ) -> AsyncIterator[tuple[AdvanceAnswer, int]]:
-        """Begin an answer. Yield the request for its next piece, and the number of messages that did not fit."""
-        number = next(self._numbers)
-        try:
-            dropped = await self._model.ask(BeginAnswer(number, chat, which), int, weights)
-            yield AdvanceAnswer(number), dropped
-        finally:
-            deadline_s = trio.current_time() + END_ANSWER_S
-            with trio.CancelScope(deadline=deadline_s, shield=True), contextlib.suppress(GossamerError):
-                await self._model.ask(EndAnswer(number), NoneType)
+            return await self._model.ask(
+                WriteSample(replace(request, which=which)), dict[str, Any], weights.tensors
+            )

@@ -22,7 +22,6 @@ from gossamer.node.model.last_result import (
 from gossamer.node.model.requests import ModelFacts, ModelRequest, WriteExport
 from gossamer.node.model.results import write_result
 from gossamer.node.model.service import ModelService
-from gossamer.node.model.weights import Weights
 from gossamer.node.runs.program_state import unmerged_tensors
 from gossamer.node.runs.trained_data import read_trained_data
 from gossamer.node.trainer.builtin_handle import BuiltinHandle
@@ -61,18 +60,8 @@ class UnloadedModel:
         spec = self._context.spec
         check_has_base(spec, self._context.home.run_folder(run_id(spec)))
         model, _ = await self.build()
-        write = partial(
-            write_result,
-            request.export,
-            spec,
-            model,
-            Weights(dict(weights), request.weights_hash),
-            provenance=request.provenance,
-            record=request.record,
-            base_files=request.base_files,
-            plain_completions=has_plain_completions(spec, model, self._context.config.plain_completions),
-        )
-        return await in_thread(write)
+        plain_completions = has_plain_completions(spec, model, self._context.config.plain_completions)
+        return await in_thread(write_result, request, spec, model, dict(weights), plain_completions)
 
 
 class TrainersModel:
@@ -127,14 +116,6 @@ class ProgramsModel:
             raise needs_program(self._spec, "has a model that the node cannot run")
         unmerged = await trio.to_thread.run_sync(unmerged_tensors, self._run_folder)
         write = partial(
-            write_result,
-            request.export,
-            self._spec,
-            None,
-            Weights({**unmerged, **weights}, request.weights_hash),
-            provenance=request.provenance,
-            record=request.record,
-            base_files=(),
-            plain_completions=False,
+            write_result, request, self._spec, None, {**unmerged, **weights}, plain_completions=False
         )
         return cast(T, await trio.to_thread.run_sync(write))

@@ -1,28 +1,38 @@
-"""Answers chat requests. Shared by a running node and by models that the command line loads itself."""
+"""Answers ``chat`` and ``sample``. Shared by a running node and by models that the command line loads itself."""
 
 import secrets
+import time
 from dataclasses import replace
+from typing import Any
 
+from gossamer.common.out_of_memory import explain_out_of_memory
 from gossamer.common.system import shell
-from gossamer.node.model.chat_request import SEED_MAX, Chat, ChatReply
+from gossamer.node.model.chat_request import SEED_MAX, Chat, ChatReply, Message, Sample
 from gossamer.node.model.weights import ModelKind
 from gossamer.training.chat.answer import Answer
 from gossamer.training.chat.decoding import Decoder
+from gossamer.training.chat.lockstep import Lockstep, until
 from gossamer.training.chat.prompts import ChatError, ChatFormat
+from gossamer.training.chat.sampling import Sampling
 from gossamer.training.data.documents import ChatMessage
 from gossamer.training.spec.models import GptSpec, MlpSpec
 from gossamer.training.spec.run_spec import RunSpec, needs_program
 
+DEFAULT_QUESTION = "What can you help me with?"
 OUT_OF_MEMORY_REMEDY = "shorten the conversation: gossamer chat --context 1024"
 
 
-def check_model_kind(spec: RunSpec) -> None:
-    """Raise ChatError if the run trains a built-in model, and SpecError if it trains a user's."""
+def check_model_kind(spec: RunSpec, must_chat: bool = True) -> None:
+    """Raise ChatError if the run's model cannot write, or chat if it must, and SpecError if it is a user's."""
     if spec.is_custom:
         raise needs_program(spec, "has a model that Gossamer cannot chat with")
     if isinstance(spec.model, MlpSpec):
-        raise cannot_generate()
-    if isinstance(spec.model, GptSpec):
+        raise ChatError(
+            "this run's model cannot generate text",
+            why="it is a classifier",
+            fix="evaluate it instead: gossamer eval",
+        )
+    if must_chat and isinstance(spec.model, GptSpec):
         raise ChatError(
             "this run's model cannot chat",
             why="it is a byte-level GPT, which continues text and has no chat template",
@@ -31,14 +41,6 @@ def check_model_kind(spec: RunSpec) -> None:
                 "or fine-tune a pretrained model on conversations: gossamer run --model NAME --data FILE",
             ],
         )
-
-
-def cannot_generate() -> ChatError:
-    return ChatError(
-        "this run's model cannot generate text",
-        why="it is a classifier",
-        fix="evaluate it instead: gossamer eval",
-    )
 
 
 def check_template(chat_format: ChatFormat, name: str | None = None) -> None:
@@ -85,3 +87,39 @@ def reply_of(answer: Answer, which: ModelKind | None) -> ChatReply:
         context=answer.prompt.context,
         which=which,
     )
+
+
+def write_sample(
+    chat_format: ChatFormat | None, decoder: Decoder, request: Sample, context: int, seed: int, *, chats: bool
+) -> dict[str, Any]:
+    """A byte-level model has no ``chat_format``. Raises GossamerError."""
+    began_s, question, count = time.thread_time(), None, request.count
+    with explain_out_of_memory("running the model", remedy="ask for less text: --count 100"):
+        if chat_format and chats and not request.raw:
+            messages = (Message(role="user", content=(question := request.prompt or DEFAULT_QUESTION)),)
+            chat = Chat(messages=messages, temperature=request.temperature, max_tokens=count, seed=seed)
+            answer = begin_answer(chat_format, decoder, chat)
+            while answer.finish_reason is None and len(answer.text.encode()) < count:
+                answer.step()
+            text = answer.text.encode()[:count].decode(errors="ignore")
+        else:
+            text = _continuation(chat_format, decoder, request, context, seed)
+    return {"text": text, "cpu_s": time.thread_time() - began_s, "question": question, "which": request.which}
+
+
+def _continuation(chat: ChatFormat | None, decoder: Decoder, request: Sample, context: int, seed: int) -> str:
+    """It has neither a chat template nor stop tokens, and is shorter than asked only if tokens decode to nothing."""
+    prompt, count = request.prompt or "\n", request.count
+    given = chat.beginning(prompt) if chat else [*prompt.encode()]
+    own = replace(chat.sampling if chat else Sampling(), temperature=request.temperature)
+    sampling = replace(own, ends=frozenset(), stop_strings=(), max_new_tokens=0, max_length=0)
+
+    def as_bytes(tokens: list[int]) -> bytes:
+        return chat.tokenizer.decode(tokens, skip_special_tokens=False).encode() if chat else bytes(tokens)
+
+    start = len(as_bytes(given))
+    script = until(given, sampling, None, count, lambda tokens: len(as_bytes(tokens)) >= start + count)
+    texts = Lockstep(decoder, [script], sampling, seed)
+    for _ in texts.passes(len(given) + count, context):
+        pass
+    return as_bytes(texts.writings[0].whole)[start:][:count].decode(errors="replace")

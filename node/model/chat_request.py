@@ -10,7 +10,6 @@ from gossamer.node.params import Params
 MESSAGES_MAX = 1 << 14
 CONTEXT_MIN, CONTEXT_MAX = 8, 1 << 20
 SEED_MAX = (1 << 63) - 1
-DEFAULT_QUESTION = "What can you help me with?"
 
 
 class Message(Params, frozen=True):
@@ -51,13 +50,6 @@ class Sample(Params, frozen=True, omit_defaults=True):
     which: Literal["anchor", "live", "best", "base"] | None = None
     """None means the same as in ``Chat``."""
     raw: bool = False
-
-    def question(self, *, chats: bool) -> str | None:
-        return (self.prompt or DEFAULT_QUESTION) if chats and not self.raw else None
-
-    def as_chat(self, question: str, seed: int) -> Chat:
-        messages = (Message(role="user", content=question),)
-        return Chat(messages=messages, temperature=self.temperature, max_tokens=self.count, seed=seed)
 
 
 class ChatPart(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):

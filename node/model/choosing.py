@@ -1,6 +1,7 @@
 """Reads the weights that a command asks for, or else those that are the run's model."""
 
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
 
 import structlog
 
@@ -25,19 +26,12 @@ async def choose_merge[T](
     return "anchor", await read("anchor")
 
 
-async def choose_trained[T](
-    which: WeightsKind | None, best: BestMerge | None, read: Callable[[WeightsKind], Awaitable[T]]
-) -> tuple[WeightsKind, T]:
+async def choose_weights[K: ModelKind, T](
+    which: K | None, best: BestMerge | None, read: Callable[[K | WeightsKind], Awaitable[T]]
+) -> tuple[K | WeightsKind, T]:
     """Like ``choose_merge``, but by default read the live weights if no merge is available."""
-    try:
-        return await choose_merge(which, best, read)
-    except GossamerError:
-        if which is not None:
-            raise
+    if which is not None:
+        return which, await read(which)
+    with suppress(GossamerError):
+        return await choose_merge(None, best, read)
     return "live", await read("live")
-
-
-async def choose_weights[T](
-    which: ModelKind | None, best: BestMerge | None, read: Callable[[ModelKind], Awaitable[T]]
-) -> tuple[ModelKind, T]:
-    return (which, await read(which)) if which == "base" else await choose_trained(which, best, read)

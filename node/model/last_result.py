@@ -28,16 +28,18 @@ from gossamer.node.model.export_request import Export
 from gossamer.node.model.initial import read_start
 from gossamer.node.model.kept_branches import branch_weights
 from gossamer.node.model.one_byte_result import flat_adapters
+from gossamer.node.model.requests import WriteExport
 from gossamer.node.model.results import with_result, write_result
 from gossamer.node.model.rounded_base import choose_base
 from gossamer.node.model.stored_weights import open_store, stored_weights
-from gossamer.node.model.weights import Weights
+from gossamer.node.model.weights import ModelKind
 from gossamer.node.runs.lineage import training_before
 from gossamer.node.runs.past_runs import PastRun, has_base
 from gossamer.node.runs.program_state import unmerged_tensors
 from gossamer.node.runs.stored_run import StoredRun
 from gossamer.node.runs.trained_data import TrainedData, read_trained_data
 from gossamer.node.runs.trained_precision import rounding_of_base
+from gossamer.p2p.identity.keys import Identity
 from gossamer.training.inner.document_losses import BaseLosses
 from gossamer.training.inner.initial_weights import trained_shapes, untrained_weights
 from gossamer.training.inner.tasks import Task
@@ -79,15 +81,14 @@ async def export_last(
         provenance = dataclasses.replace(provenance, rounded_base=choice)
     earlier = await training_before(home, run.spec)
     digest = provenance.state or model_hash(run.spec, values)
+    provenance = with_result(provenance, digest, run.spec, stored.measurements, history)
+    record = training_record(history, provenance.curve.summary(), provenance.merge, earlier)
     return write_result(
-        request,
+        WriteExport(request, digest, provenance, record, list(await base_files(disk))),
         run.spec,
         model,
-        Weights(unmerged_tensors(home.run_folder(run.id)) | layout.views(values), digest),
-        provenance=with_result(provenance, digest, run.spec, stored.measurements, history),
-        record=training_record(history, provenance.curve.summary(), provenance.merge, earlier),
-        base_files=await base_files(disk),
-        plain_completions=has_plain_completions(run.spec, model, plain_completions),
+        unmerged_tensors(home.run_folder(run.id)) | layout.views(values),
+        has_plain_completions(run.spec, model, plain_completions),
     )
 
 
@@ -112,19 +113,21 @@ def has_plain_completions(spec: RunSpec, model: TunedModel | None, setting: bool
     return may_have_completions and (spec.shared_data.plain_completions if spec.shared_data else setting)
 
 
-async def stored_base_weights(
-    home: Home, run: PastRun, task: Task | TunedModel | None, layout: ParameterLayout, peer: str = ""
+async def stored_tensors(
+    home: Home, run: StoredRun, task: Task | TunedModel | None, layout: ParameterLayout, which: ModelKind
 ) -> dict[str, Tensor]:
-    """Return the weights with which the first run began, as far as they are known. Raises GossamerError."""
+    """The base is the model with which the first run began, as far as it is known. Raises GossamerError."""
+    if which != "base":
+        return layout.views((await stored_weights(run, layout, which))[0])
     if task and run.spec.starts_after_base:
-        return untrained_weights(run.spec, task, trained_shapes(task), peer)
-    return await stored_initial_weights(home, run, task, layout, peer)
+        return untrained_weights(run.spec, task, trained_shapes(task), "")
+    return await stored_initial_weights(home, run, task, layout)
 
 
 async def stored_initial_weights(
-    home: Home, run: PastRun, task: Task | TunedModel | None, layout: ParameterLayout, peer: str = ""
+    home: Home, run: PastRun, task: Task | TunedModel | None, layout: ParameterLayout
 ) -> dict[str, Tensor]:
-    """Return the weights with which the run began. Only built-in models depend on ``peer``. Raises GossamerError."""
+    """Return the weights with which the run began. Raises GossamerError."""
     spec, store = run.spec, await open_store(LocalDisk(home.run_folder(run.id)))
     if spec.one_byte and spec.lora:
         start = await read_start(store, spec, padded_size(len(adapted_layers(layout)), spec.lora.rank))
@@ -133,6 +136,7 @@ async def stored_initial_weights(
         values = await read_start(store, spec, layout.total)
     if values is not None:
         return layout.views(values)
+    peer = Identity.load(home.identity_file).peer if spec.init == "per-peer" else ""
     return untrained_weights(spec, task, trained_shapes(task) if task else {}, peer)
 
 

@@ -8,6 +8,7 @@ from typing import Any
 
 import msgspec
 
+from gossamer.node.model import chat_request
 from gossamer.node.model.chat_request import Chat, ChatReply
 from gossamer.node.model.export_request import Export
 from gossamer.node.model.weights import ModelKind, Provenance
@@ -100,14 +101,13 @@ class WriteExport(_Request, frozen=True):
     provenance: Provenance
     record: TrainingRecord
     base_files: list[Path]
+    """The user's own copy of the base model, which is never overwritten."""
 
 
-class ContinueText(_Request, frozen=True):
-    """-> Generated: let the weights continue ``prompt``."""
+class WriteSample(_Request, frozen=True):
+    """-> dict: the reply to ``sample``."""
 
-    prompt: str
-    count: int
-    temperature: float
+    sample: chat_request.Sample
 
 
 class CheckChat(_Request, frozen=True):
@@ -137,7 +137,6 @@ class EndAnswer(_Request, frozen=True):
 
 class Generated(msgspec.Struct, frozen=True):
     text: str
-    cpu_s: float
     reply: ChatReply | None = None
     """The whole answer, once it is complete."""
 
@@ -149,7 +148,7 @@ ModelRequest = (
     | CompareBases
     | AnswerHeldOut
     | WriteExport
-    | ContinueText
+    | WriteSample
     | CheckChat
     | BeginAnswer
     | AdvanceAnswer

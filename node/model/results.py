@@ -18,7 +18,8 @@ from gossamer.node.data_text import shared_text
 from gossamer.node.downloads.files import check_weight_files
 from gossamer.node.history.run_history import RunHistory
 from gossamer.node.model.export_request import WEIGHTS_SUFFIX, Export
-from gossamer.node.model.weights import Provenance, Weights
+from gossamer.node.model.requests import WriteExport
+from gossamer.node.model.weights import Provenance
 from gossamer.node.result.report import run_result
 from gossamer.node.result.storage import Measurements
 from gossamer.node.runs.lineage import exported_history, private_runs_through
@@ -74,21 +75,17 @@ def with_result(
 
 
 def write_result(
-    request: Export,
+    write: WriteExport,
     spec: RunSpec,
     model: Task | TunedModel | None,
-    weights: Weights,
-    *,
-    provenance: Provenance,
-    record: TrainingRecord,
-    base_files: Sequence[Path],
+    weights: dict[str, Tensor],
     plain_completions: bool,
 ) -> dict[str, Any]:
     """Write the export and return a summary of it. Raises GossamerError.
 
     ``model`` is None unless it is a Hugging Face model.
-    ``base_files`` are the user's own copy of the base model, which is never overwritten.
     """
+    request, provenance, record, base_files = write.export, write.provenance, write.record, write.base_files
     out, run, merge = Path(request.path), run_id(spec).hex(), provenance.merge
     details: dict[str, Any] = {}
     lost_base, merged = _check_base(model, request), request.merges_adapters(spec)
@@ -97,14 +94,14 @@ def write_result(
     card = _card(spec, provenance, record, plain_completions=plain_completions)
     try:
         if request.is_gguf:
-            details = _write_gguf(out, spec, model, weights.tensors, request, card, rounded=rounded)
+            details = _write_gguf(out, spec, model, weights, request, card, rounded=rounded)
             size, kind = out.stat().st_size, "gguf"
         elif isinstance(model, TunedModel) and out.suffix != WEIGHTS_SUFFIX:
             check_not_overwritten(out, base_files)
             written = write_model(
                 out,
                 model,
-                weights.tensors,
+                weights,
                 merged=merged,
                 card=card,
                 history=exported_history(spec, record),
@@ -118,9 +115,9 @@ def write_result(
         else:
             out = out / FILE_NAME if out.is_dir() else out
             check_not_overwritten(out, base_files)
-            metadata = {"run": run, "weights": weights.hash.hex()}
+            metadata = {"run": run, "weights": write.weights_hash.hex()}
             size, kind = (
-                _write_file(out, spec, model, weights.tensors, metadata, request, base_files),
+                _write_file(out, spec, model, weights, metadata, request, base_files),
                 "weights",
             )
             if isinstance(spec.model, CustomSpec):
@@ -137,7 +134,7 @@ def write_result(
     return {
         "path": str(out),
         "bytes": size,
-        "weights_hash": weights.hash.hex(),
+        "weights_hash": write.weights_hash.hex(),
         "kind": kind,
         "merge": None if merge is None else merge.height,
         "behind": provenance.behind,

@@ -14,16 +14,14 @@ from gossamer.node.downloads.files import FOLDER
 from gossamer.node.home.config import NodeConfig
 from gossamer.node.home.folder import Home
 from gossamer.node.model.choosing import choose_weights
-from gossamer.node.model.last_result import stored_base_weights, stored_initial_weights, stored_pretrained
+from gossamer.node.model.frozen_base import frozen_base_on
+from gossamer.node.model.last_result import stored_initial_weights, stored_pretrained, stored_tensors
 from gossamer.node.model.named_models import NamedModel
-from gossamer.node.model.stored_weights import stored_weights
 from gossamer.node.model.weights import ModelKind
 from gossamer.node.result.score_table import Scored, ScoreRow, rows_of_run, score_rows
 from gossamer.node.runs.past_runs import PastRun
 from gossamer.node.runs.stored_run import StoredRun
 from gossamer.node.runs.trained_precision import trained_precision
-from gossamer.p2p.identity.keys import Identity
-from gossamer.training.chat.memory import frozen_base_on
 from gossamer.training.data.evaluation.sample import Sample
 from gossamer.training.devices.selection import resolve_device
 from gossamer.training.inner.batch_runner import plain_runner
@@ -45,7 +43,7 @@ PASS_ROWS = 32
 
 @dataclass(frozen=True, slots=True)
 class ScoreJob:
-    """The methods raise GossamerError."""
+    """A model that does not fit is streamed, because rounding it would be unfair. The methods raise GossamerError."""
 
     sample: Sample
     config: NodeConfig
@@ -56,7 +54,7 @@ class ScoreJob:
     def score_named(self, named: NamedModel) -> Scored:
         device, context = resolve_device(self.config.device), scored_context(named.pretrained, self.context)
         dtype = dtype_of(self.config.base_precision)
-        frozen = _frozen_base(device, named.pretrained, named.weights_folder, dtype)
+        frozen = frozen_base_on(device, named.pretrained, named.weights_folder, dtype, may_quantize=False)
         encoder = ModelEncoder(named.pretrained, plain_completions=self.config.plain_completions)
         with explain_out_of_memory("scoring the model", remedy=SCORING_REMEDY):
             model = named.load(frozen, device)
@@ -67,16 +65,11 @@ class ScoreJob:
 
     async def score_stored(self, home: Home, run: PastRun, which: ModelKind | None) -> list[ScoreRow]:
         """Return the rows of the run's base and of ``which``. They are named by their kinds."""
-        stored, peer = await StoredRun.open(home, run), Identity.load(home.identity_file).peer
+        stored = await StoredRun.open(home, run)
         with explain_out_of_memory("scoring the model", remedy=SCORING_REMEDY):
             scorer, tuned = await self._load_stored(home, run)
             layout = ParameterLayout.of(scorer.model, run.spec.exchange.fragments)
-
-            async def read(kind: ModelKind) -> dict[str, Tensor]:
-                if kind == "base":
-                    return await stored_base_weights(home, run, tuned, layout, peer)
-                return layout.views((await stored_weights(stored, layout, kind))[0])
-
+            read = partial(stored_tensors, home, stored, tuned, layout)
             precision = (tuned and tuned.base_precision) or "fp32"
             which, weights = await choose_weights(which, stored.chosen_best, read)
             score = partial(self._score, precision=precision, scorer=scorer)
@@ -84,7 +77,7 @@ class ScoreJob:
                 return score_rows([score(which, weights=weights)])
             base, start = score("base", weights=await read("base")), None
             if run.spec.starts_after_base:
-                start = score(START, weights=await stored_initial_weights(home, run, tuned, layout, peer))
+                start = score(START, weights=await stored_initial_weights(home, run, tuned, layout))
             return rows_of_run(base, start, score(which, weights=weights))
 
     async def _load_stored(self, home: Home, run: PastRun) -> tuple[TextScorer, TunedModel | None]:
@@ -97,17 +90,13 @@ class ScoreJob:
         plain = spec.shared_data.plain_completions if spec.shared_data else self.config.plain_completions
         encoder = ModelEncoder(pretrained, plain_completions=plain)
         dtype = dtype_of(self.config.base_precision) or trained_precision(run_folder, device.type)
-        frozen = _frozen_base(device, pretrained, folder, dtype)
+        frozen = frozen_base_on(device, pretrained, folder, dtype, may_quantize=False)
         tuned = TunedModel(spec, pretrained, encoder.template, device=device, folder=folder, frozen=frozen)
         return _scorer(tuned.model, TokenPassages(encoder), device, context), tuned
 
     def _score(self, name: str, precision: str, scorer: TextScorer, weights: Mapping[str, Tensor]) -> Scored:
         scorer = replace(scorer, progress=partial(self.progress, name))
         return Scored(name, precision, scorer.score_sample(weights, self.sample))
-
-
-# A model that does not fit is streamed. Rounding it would put it at a disadvantage.
-_frozen_base = partial(frozen_base_on, may_quantize=False)
 
 
 def _scorer(model: Any, encoder: PassageEncoder, device: torch.device, context: int) -> TextScorer:

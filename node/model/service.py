@@ -11,6 +11,7 @@ import time
 import weakref
 from collections.abc import Iterable, Mapping
 from functools import partial
+from typing import Any
 
 from msgspec import UNSET
 from torch import Tensor
@@ -25,7 +26,6 @@ from gossamer.node.model.requests import (
     BeginAnswer,
     CheckChat,
     CompareBases,
-    ContinueText,
     EndAnswer,
     Generated,
     MeasureLoss,
@@ -34,11 +34,11 @@ from gossamer.node.model.requests import (
     ScoreSample,
     StopMeasuring,
     WriteExport,
+    WriteSample,
 )
 from gossamer.node.model.results import write_result
-from gossamer.node.model.weights import ModelKind, Weights
+from gossamer.node.model.weights import ModelKind
 from gossamer.training.chat.answer import Answer
-from gossamer.training.chat.continuation import Continuer
 from gossamer.training.chat.decoding import Decoder, copy_modules, for_cpu_weights, with_weights
 from gossamer.training.chat.examples import Answered, answer_held_out
 from gossamer.training.chat.prompts import ChatError, ChatFormat
@@ -51,7 +51,7 @@ from gossamer.training.models.adapters import lora
 from gossamer.training.models.definition import towers
 from gossamer.training.models.forward.packed_inputs import packs_documents
 from gossamer.training.models.tuning.tuned_model import TunedModel
-from gossamer.training.spec.models import CustomSpec, MlpSpec
+from gossamer.training.spec.models import GptSpec, HuggingFaceSpec
 from gossamer.training.spec.run_spec import RunSpec
 
 SLICE_S = 0.03
@@ -93,7 +93,7 @@ class ModelService:
         """Return whether ``request`` must run between two steps. Any other may run on any thread."""
         if isinstance(request, BeginAnswer | AdvanceAnswer | EndAnswer):
             return self._alternates
-        return isinstance(request, MeasureLoss | ScoreSample | CompareBases | AnswerHeldOut | ContinueText)
+        return isinstance(request, MeasureLoss | ScoreSample | CompareBases | AnswerHeldOut | WriteSample)
 
     def answer(self, request: ModelRequest, weights: Mapping[str, Tensor]) -> object:
         match request:
@@ -113,11 +113,13 @@ class ModelService:
             case AnswerHeldOut():
                 with explain_out_of_memory("running the model", remedy=OUT_OF_MEMORY_REMEDY):
                     return self._answer_held_out(weights)
-            case ContinueText():
+            case WriteSample():
                 with explain_out_of_memory("running the model", remedy=OUT_OF_MEMORY_REMEDY):
-                    return self._continue_text(request, weights)
+                    return self._sample(request, weights)
             case WriteExport():
-                return self._export(request, weights)
+                plain_completions = self._language is not None and self._language.trains_plain_completions
+                tensors = {**weights, **self._frozen_adapters}
+                return write_result(request, self._spec, self._task, tensors, plain_completions)
             case CheckChat(context=context, raw=raw):
                 if not raw:
                     answering.check_template(self._chat_format())
@@ -148,27 +150,14 @@ class ModelService:
         finally:
             scorer.is_wanted = lambda: True
 
-    def _export(self, request: WriteExport, weights: Mapping[str, Tensor]) -> object:
-        return write_result(
-            request.export,
-            self._spec,
-            self._task,
-            Weights({**weights, **self._frozen_adapters}, request.weights_hash),
-            provenance=request.provenance,
-            record=request.record,
-            base_files=request.base_files,
-            plain_completions=self._language is not None and self._language.trains_plain_completions,
+    def _sample(self, request: WriteSample, weights: Mapping[str, Tensor]) -> dict[str, Any]:
+        answering.check_model_kind(spec := self._spec, must_chat=False)
+        assert isinstance(spec.model, GptSpec | HuggingFaceSpec)
+        decoder = self._decoder(self._model, weights)
+        chat_format, chats = self._chat_format() if self._language else None, self.facts.is_chat_run
+        return answering.write_sample(
+            chat_format, decoder, request.sample, spec.model.context, spec.seed, chats=chats
         )
-
-    def _continue_text(self, request: ContinueText, weights: Mapping[str, Tensor]) -> Generated:
-        if isinstance(model := self._spec.model, MlpSpec | CustomSpec):
-            raise answering.cannot_generate()
-        began_s, chat_format = time.thread_time(), self._chat_format() if self._language else None
-        continuer = Continuer(
-            self._decoder(self._model, weights), chat_format, model.context, self._spec.seed
-        )
-        text = continuer.text_after(request.prompt, request.count, request.temperature)
-        return Generated(text, time.thread_time() - began_s)
 
     def _chat_format(self) -> ChatFormat:
         assert self._language is not None
@@ -207,11 +196,11 @@ class ModelService:
             raise ChatError("the answer was lost", why="the trainer was restarted", fix="ask again")
         answer, which = self._answers[number]
         deadline_s = time.perf_counter() + (SLICE_S_BETWEEN_STEPS if self._alternates else SLICE_S)
-        began_s, text = time.thread_time(), answer.step()
+        text = answer.step()
         while answer.finish_reason is None and time.perf_counter() < deadline_s:
             text += answer.step()
         reply = None if answer.finish_reason is None else answering.reply_of(answer, which)
-        return Generated(text, time.thread_time() - began_s, reply)
+        return Generated(text, reply)
 
 
 def facts_of(task: Task) -> ModelFacts:

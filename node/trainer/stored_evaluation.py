@@ -12,8 +12,8 @@ from gossamer.common.out_of_memory import explain_out_of_memory
 from gossamer.node.downloads.files import FOLDER
 from gossamer.node.home.config import NodeConfig
 from gossamer.node.home.folder import Home
-from gossamer.node.model.choosing import choose_trained
-from gossamer.node.model.last_result import stored_base_weights, stored_initial_weights, stored_pretrained
+from gossamer.node.model.choosing import choose_weights
+from gossamer.node.model.last_result import stored_initial_weights, stored_pretrained, stored_tensors
 from gossamer.node.model.requests import evaluation_reply
 from gossamer.node.model.service import facts_of
 from gossamer.node.model.stored_weights import stored_weights
@@ -40,27 +40,23 @@ async def evaluate_stored(
     home: Home, run: PastRun, config: NodeConfig, which: ModelKind | None, bytes_max: int | None
 ) -> dict[str, Any]:
     """Answer as a node would, and likewise store a merge's comparison with the base model. Raises GossamerError."""
-    peer, stored = Identity.load(home.identity_file).peer, await StoredRun.open(home, run)
-    scorer = await _load(home, run, config, peer)
+    stored, scorer = await StoredRun.open(home, run), await _load(home, run, config)
     facts, layout = facts_of(scorer.task), ParameterLayout.of(scorer.task.model, run.spec.exchange.fragments)
     measure = partial(scorer.losses, bytes_max=bytes_max) if bytes_max else scorer.with_scores
     if which == "base":
-        losses = measure(await stored_base_weights(home, run, scorer.task, layout, peer))
+        losses = measure(await stored_tensors(home, stored, scorer.task, layout, "base"))
         return evaluation_reply(losses, facts, bytes_max, which)
-    which, (values, provenance) = await choose_trained(
+    which, (values, provenance) = await choose_weights(
         which, stored.chosen_best, partial(stored_weights, stored, layout)
     )
-    losses, weights = (
-        measure(layout.views(values)),
-        (provenance.state or model_hash(run.spec, values)).hex(),
-    )
+    losses, weights = measure(layout.views(values)), (provenance.state or model_hash(run.spec, values)).hex()
     measurements, is_whole = stored.measurements, which != "live" and bytes_max is None
     if is_whole and not (measurements.is_complete(weights, run.spec) or run.spec.is_closed):
         base = start = None
         if "start" in config.measure:
-            start = measure(await stored_initial_weights(home, run, scorer.task, layout, peer))
+            start = measure(await stored_initial_weights(home, run, scorer.task, layout))
         if start and run.spec.starts_after_base:
-            base = measure(await stored_base_weights(home, run, scorer.task, layout, peer))
+            base = measure(await stored_tensors(home, stored, scorer.task, layout, "base"))
         comparison = compare_in_run(run.spec, base, start, losses, facts.base_precision)
         with suppress(OSError):  # A full disk should not withhold the loss.
             await MEASUREMENTS_FILE.write(stored.disk, measurements.with_comparison(weights, comparison))
@@ -71,13 +67,11 @@ async def compare_stored_bases(
     home: Home, run: PastRun, config: NodeConfig, dtype: BaseDtype, weights: Mapping[str, Tensor]
 ) -> BaseLosses:
     """Raises GossamerError."""
-    scorer = await _load(
-        home, run, replace(config, base_precision=setting_of(dtype)), Identity.load(home.identity_file).peer
-    )
+    scorer = await _load(home, run, replace(config, base_precision=setting_of(dtype)))
     return scorer.compare_bases(weights)
 
 
-async def _load(home: Home, run: PastRun, config: NodeConfig, peer: str) -> HeldOutScorer:
+async def _load(home: Home, run: PastRun, config: NodeConfig) -> HeldOutScorer:
     spec, folder = run.spec, home.run_folder(run.id)
     pretrained = await stored_pretrained(home, run) if isinstance(spec.model, HuggingFaceSpec) else None
     plan = plan_resuming(config, spec, pretrained.config if pretrained else None, folder)
@@ -88,7 +82,7 @@ async def _load(home: Home, run: PastRun, config: NodeConfig, peer: str) -> Held
             part=None if spec.shared_data else config.part,
             device=config.device,
             run=run.id,
-            peer=peer,
+            peer=Identity.load(home.identity_file).peer,
             plan=plan,
             pretrained=pretrained,
             folder=folder / FOLDER if pretrained else None,

@@ -90,7 +90,7 @@ class ChatCheck:
         return [self._outcome(each) for each in answers]
 
     def _outcome(self, answer: Writing) -> Outcome:
-        if self._loops(answer.tokens[answer.start :] + (answer.end.rest if answer.end else [])):
+        if self._loops(answer.whole[answer.start :]):
             return "loops"
         return "ends" if answer.end and answer.end.reason == "stop" else "goes on"
 

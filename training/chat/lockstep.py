@@ -69,6 +69,10 @@ class Writing:
         self.tokens += next(self.script)
         self.start = len(self.tokens)
 
+    @property
+    def whole(self) -> list[int]:
+        return self.tokens + (self.end.rest if self.end else [])
+
     def offer(self, token: int) -> None:
         try:
             self.tokens += (added := self.script.send(token))

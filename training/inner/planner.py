@@ -169,7 +169,7 @@ def _base_dtypes(
         return [workload.stored.dtype]
     if not preferences.allow_half:
         return ["fp32"]
-    dtypes: list[BaseDtype] = [_fast_half_dtype(machine, workload) or "fp32"]
+    dtypes: list[BaseDtype] = [fast_half_dtype(machine, workload) or "fp32"]
     if dtypes == ["fp32"] and _can_store_bf16(machine):
         dtypes.append("bf16")
     if preferences.earlier_dtype == "fp32" and "fp32" not in dtypes:  # The home has moved to a newer machine.
@@ -187,7 +187,7 @@ def _base_dtypes(
 def _draft(
     machine: DeviceCapabilities, workload: Workload, dtype: BaseDtype, preferences: Preferences
 ) -> MemoryPlan:
-    half = _fast_half_dtype(machine, workload) if preferences.allow_half else None
+    half = fast_half_dtype(machine, workload) if preferences.allow_half else None
     if (dtype, half) == ("bf16", "fp16") or (plain_dtype(dtype, machine.device), machine.device) == (
         torch.float32,
         "cpu",
@@ -204,7 +204,7 @@ def _draft(
     )
 
 
-def _fast_half_dtype(machine: DeviceCapabilities, workload: Workload) -> HalfDtype | None:
+def fast_half_dtype(machine: DeviceCapabilities, workload: Workload) -> HalfDtype | None:
     if machine.fast_bf16:
         return "bf16"
     return "fp16" if machine.fast_fp16 and not workload.overflows_in_fp16 else None

@@ -506,7 +506,7 @@ class Trainer:
     def evaluate(self, values: Tensor | None = None, *, bytes_max: int | None = None) -> float:
         """Return the held-out loss per ``unit``. Nodes with the same held-out data evaluate on the same subset."""
         return self._evaluate_within_memory(
-            held_out_loss, self.task, self._weights(values), bytes_max, self._runner
+            lambda: held_out_loss(self.task, self._weights(values), bytes_max, self._runner)
         )
 
     @cached_property
@@ -514,7 +514,7 @@ class Trainer:
         return HeldOutScorer(self.task, self._runner)
 
     def document_losses(self, values: Tensor | None = None) -> DocumentLosses:
-        return self.scorer.losses(self._weights(values))
+        return self.scorer.losses(self.layout.views(self._live if values is None else values))
 
     def held_out_sample(self) -> HeldOutSample:
         sample = held_out_sample(self.task, self.spec.train, self._weights, self._runner)
@@ -531,7 +531,7 @@ class Trainer:
 
     @torch.inference_mode()
     def _weights(self, values: Tensor | None) -> dict[str, Tensor]:
-        return self.layout.views(self._live if values is None else values)
+        return self.layout.views(self._live if values is None else values.to(self.device))
 
     def save(self) -> bytes:
         return b"".join(map(bytes, self.snapshot()))

@@ -76,7 +76,7 @@ class Workload:
     orthogonalized: tuple[tuple[int, ...], ...] = ()
     """The shapes of the matrices that Muon trains. They have one optimizer state instead of two."""
     has_recurrence: bool = False
-    trained: int
+    trained: int = 0
     """Trainable parameters: all of them, or only the adapters'."""
     extra_state: int = 0
     """The optimizer's fp32 values beyond two for each trainable parameter."""
@@ -97,7 +97,7 @@ class Workload:
     heads: int
     vocabulary: int
     context: int
-    batch: int
+    batch: int = 1
     """Sequences per batch."""
     accumulate: int = 1
     pretrained: bool = False
@@ -137,6 +137,32 @@ def workload_of(spec: RunSpec, config: str | None = None) -> Workload | None:
         return _gpt_workload(model, spec.train.batch, accumulate, uses_muon=uses_muon)
     assert config is not None, "a Hugging Face model needs its config"
     info = huggingface.inspect_config(config, model.context)
+    work = frozen_workload(info, config, model.context, has_adapters=bool(model.lora))
+    skeleton, trained = info.skeleton, info.trained(model.lora, freeze_towers=model.freeze_towers)
+    whitened = _whitened_matrices(skeleton, model) if isinstance(spec.optimizer, WhitenedSpec) else []
+    can_move_state = isinstance(spec.optimizer, AdamWSpec | WhitenedSpec) and not spec.one_byte
+    trained_rows = len(model.lora.row_ids) + len(model.lora.train_tokens or ()) if model.lora else 0
+    return replace(
+        work,
+        orthogonalized=_muon_matrices(skeleton, model) if uses_muon else (),
+        trained=trained,
+        extra_state=extra_state(whitened),
+        record_gradients=record_gradient_values(trained, spec.train.batch) if spec.privacy else 0,
+        state_share=min(1.0, _state_values(whitened, trained, STATE_RANGES) / (2 * trained)),
+        trained_head_values=trained_rows * info.width,
+        suits_bf16_stream=not model.lora and suits_bf16_stream(skeleton),
+        batch=spec.train.batch,
+        accumulate=accumulate,
+        # With differential privacy, the loss scale of fp16 would depend on the records.
+        overflows_in_fp16=bool(spec.privacy) or work.overflows_in_fp16,
+        movable_state=_state_values(whitened, trained, LARGE_STATE) if can_move_state else 0,
+    )
+
+
+def frozen_workload(
+    info: huggingface.ModelInfo, config: str, context: int, has_adapters: bool = False
+) -> Workload:
+    """Return the workload of one sequence, with nothing to train."""
     fields, skeleton = json.loads(config), info.skeleton
     text_config, layers = skeleton.config.get_text_config(), decoder_layers(skeleton)
     stored = stored_format(config)
@@ -147,51 +173,34 @@ def workload_of(spec: RunSpec, config: str | None = None) -> Workload | None:
     activations, fused_activations = (
         max(
             (
-                _activations(
-                    layer, info.width, heads, routed, is_fused=is_fused, has_adapters=bool(model.lora)
-                )
+                _activations(layer, info.width, heads, routed, is_fused=is_fused, has_adapters=has_adapters)
                 for layer in layers or [skeleton]
             ),
             key=lambda each: each.inputs + each.outputs,
         )
         for is_fused in (False, True)
     )
-    trained = info.trained(model.lora, freeze_towers=model.freeze_towers)
-    whitened = _whitened_matrices(skeleton, model) if isinstance(spec.optimizer, WhitenedSpec) else []
-    can_move_state = isinstance(spec.optimizer, AdamWSpec | WhitenedSpec) and not spec.one_byte
-    trained_rows = len(model.lora.row_ids) + len(model.lora.train_tokens or ()) if model.lora else 0
     return Workload(
         layers=tuple(_count_layers(skeleton, quantized, fields.get("quantization_config") or {})),
         other=_count((each for each in skeleton.parameters() if each not in in_layers), quantized),
         tables=sum(each.weight.numel() for each in lookup_tables(skeleton) if each.weight not in in_layers),
         towers=_count(unused_parameters(skeleton), quantized),
-        orthogonalized=_muon_matrices(skeleton, model) if uses_muon else (),
         has_recurrence=any(isinstance(each, nn.Conv1d) for layer in layers for each in layer.modules()),
-        trained=trained,
-        extra_state=extra_state(whitened),
-        record_gradients=record_gradient_values(trained, spec.train.batch) if spec.privacy else 0,
-        state_share=min(1.0, _state_values(whitened, trained, STATE_RANGES) / (2 * trained)),
-        trained_head_values=trained_rows * info.width,
         active=sum(_active_parameters(layer, routed) for layer in layers) + info.vocabulary * info.width,
         largest_matrix=max((weight.numel() for weight in quantized), default=0),
         activations=activations,
         fused_activations=fused_activations,
-        suits_bf16_stream=not model.lora and suits_bf16_stream(skeleton),
         width=info.width,
         heads=heads,
         vocabulary=info.vocabulary,
-        context=model.context,
-        batch=spec.train.batch,
-        accumulate=accumulate,
+        context=context,
         pretrained=True,
         has_eager_attention=text_config._attn_implementation == "eager",
         has_experts=lora.has_fused_experts(skeleton),
         caps_logits=bool(getattr(text_config, "final_logit_softcapping", None)),
-        # With differential privacy, the loss scale of fp16 would depend on the records.
-        overflows_in_fp16=bool(spec.privacy) or str(fields.get("model_type")).startswith(OVERFLOW_IN_FP16),
+        overflows_in_fp16=str(fields.get("model_type")).startswith(OVERFLOW_IN_FP16),
         stored=stored,
         is_harmed_by_4_bits=str(fields.get("model_type")).startswith(HARMED_BY_4_BITS),
-        movable_state=_state_values(whitened, trained, LARGE_STATE) if can_move_state else 0,
     )
 
 

@@ -1,7 +1,5 @@
 """How much is replayed, and when the untrained model writes. No I/O."""
 
-from typing import NamedTuple
-
 from gossamer.training.spec.run_spec import RunSpec
 
 WEIGHT = 6.0
@@ -34,23 +32,15 @@ def _needed(replayed_tokens: float) -> float:
     return min(replayed_tokens / USES, POOL_TOKENS_MAX)
 
 
-class Spent(NamedTuple):
-    """What a member has done in the whole run."""
-
-    training_s: float
-    writing_s: float
-    replayed_tokens: float
-    written_tokens: int
-    progress: float
-    """The share of the run that is over."""
-
-
-def writing_time(spent: Spent) -> float:
+def writing_time(
+    training_s: float, writing_s: float, replayed: float, written: int, progress: float
+) -> float:
     """Return how long a batch of texts that begins now may take. It is 0 if none is due.
 
+    The arguments are the member's seconds and tokens so far, and the share of the run that is over.
     A batch may borrow from the rest of the run, and the next one waits until the steps have repaid that.
     """
-    if not spent.progress or spent.written_tokens >= _needed(spent.replayed_tokens):
+    if not progress or written >= _needed(replayed):
         return 0.0
-    allowed_s = spent.training_s * (TIME_SHARE if spent.written_tokens < AMPLE_TOKENS else AMPLE_TIME_SHARE)
-    return 0.0 if spent.writing_s > allowed_s else max(0.0, allowed_s / spent.progress - spent.writing_s)
+    allowed_s = training_s * (TIME_SHARE if written < AMPLE_TOKENS else AMPLE_TIME_SHARE)
+    return 0.0 if writing_s > allowed_s else max(0.0, allowed_s / progress - writing_s)

@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 
 from gossamer.training.models.tuning.tuned_model import TunedModel
-from gossamer.training.replay.budget import Spent, tokens_per_step, writing_time
+from gossamer.training.replay.budget import tokens_per_step, writing_time
 from gossamer.training.replay.pool import Pool
 from gossamer.training.replay.writer import Writer
 from gossamer.training.spec.run_spec import RunSpec
@@ -62,12 +62,6 @@ class Replay:
         self._steps_s = sorted([*self._steps_s, self._clock() - self._stepped_s])[:2]
         if len(self._steps_s) < 2:
             return None
-        spent = Spent(
-            steps * self._steps_s[0],
-            self.pool.seconds,
-            steps * self._tokens_per_step,
-            self.pool.tokens,
-            progress,
-        )
-        seconds = writing_time(spent)
+        training_s, replayed = steps * self._steps_s[0], steps * self._tokens_per_step
+        seconds = writing_time(training_s, self.pool.seconds, replayed, self.pool.tokens, progress)
         return self._writer.passes(seconds) if seconds else None

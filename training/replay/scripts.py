@@ -3,23 +3,15 @@
 import random
 from dataclasses import replace
 from functools import cached_property, partial
-from typing import Protocol
 
 from gossamer.training.chat.lockstep import Script, until
 from gossamer.training.chat.prompts import ChatFormat, Markup
-from gossamer.training.chat.sampling import Sampling
 from gossamer.training.replay.topics import QUESTION_OPENINGS, TEXT_OPENINGS
 
 QUESTION_TOKENS_MAX = 40
 TEXT_TOKENS_MAX = 256
 TURNS_MAX = 3
 THINKING_SHARE = 1 / 3
-
-
-class Scripts(Protocol):
-    sampling: Sampling
-
-    def sample(self, count: int, rng: random.Random) -> list[Script]: ...
 
 
 class Texts:

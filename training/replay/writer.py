@@ -14,7 +14,7 @@ from gossamer.training.chat.lockstep import Lockstep
 from gossamer.training.chat.prompts import ChatFormat
 from gossamer.training.models.tuning.tuned_model import TunedModel
 from gossamer.training.replay.pool import Pool
-from gossamer.training.replay.scripts import Chats, Scripts, Texts
+from gossamer.training.replay.scripts import Chats, Texts
 from gossamer.training.replay.targets import likeliest
 
 TEXTS_ON_CPU = 16
@@ -52,7 +52,7 @@ class Writer:
                 log.warning("cannot write more texts for the replay", reason=str(error))
 
     @cached_property
-    def _scripts(self) -> Scripts:
+    def _scripts(self) -> Chats | Texts:
         tuned = self._tuned
         with closing(ChatFormat(tuned.described, may_continue=True, style=tuned.prompt_style)) as chat_format:
             return Chats(chat_format) if tuned.base_chats else Texts(chat_format)

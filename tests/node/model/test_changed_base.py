@@ -1,14 +1,13 @@
 """An export never merges adapters into a base model that has changed since the run started."""
 
-from functools import partial
-
 import pytest
 import trio
 
 from gossamer.node.base.base import pack_model
 from gossamer.node.model.export_request import Export
+from gossamer.node.model.requests import WriteExport
 from gossamer.node.model.results import write_result
-from gossamer.node.model.weights import Provenance, Weights
+from gossamer.node.model.weights import Provenance
 from gossamer.training.models.formats.base_weights import BaseError
 from gossamer.training.publish.model_card import TrainingRecord
 from tests.training.streamed_runs import KINDS, make_run
@@ -19,16 +18,11 @@ def test_only_the_adapters_can_be_exported_without_the_original_base(tmp_path, p
     run = make_run(tmp_path, KINDS["dense"], "q_proj")
     trainer = run.trainer("cpu", stream_from="disk")
     trainer.task.pretrained = trio.run(pack_model, run.base, trainer.task.pretrained)
-    export = partial(
-        write_result,
-        spec=run.spec,
-        model=trainer.task,
-        weights=Weights(trainer.layout.views(trainer.read()), bytes(32)),
-        provenance=Provenance(1, None),
-        record=TrainingRecord(),
-        base_files=[],
-        plain_completions=False,
-    )
+
+    def export(request):
+        write = WriteExport(request, bytes(32), Provenance(1, None), TrainingRecord(), [])
+        return write_result(write, run.spec, trainer.task, trainer.layout.views(trainer.read()), False)
+
     assert export(Export(path=str(tmp_path / "before"), merged=True))["kind"] == "model"
 
     file = run.base / "model.safetensors"

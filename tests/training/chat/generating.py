@@ -2,7 +2,8 @@
 
 import numpy as np
 
-from gossamer.node.model.requests import ContinueText
+from gossamer.node.model.chat_request import Sample
+from gossamer.node.model.requests import WriteSample
 from gossamer.node.model.service import ModelService
 from gossamer.training.chat.lockstep import Lockstep, until
 from gossamer.training.inner.document_losses import HeldOutScorer
@@ -15,11 +16,12 @@ def logits_after(decoder, tokens):
 def continuation(spec, task, weights, prompt, count, temperature):
     """Return what ``gossamer sample --raw`` gets from a node."""
     service = ModelService(spec, HeldOutScorer(task), "")
-    return service.answer(ContinueText(prompt, count, temperature), weights).text
+    request = Sample(prompt=prompt, count=count, temperature=temperature, raw=True)
+    return service.answer(WriteSample(request), weights)["text"]
 
 
 def answers(decoder, prompts, sampling, tokenizer=None, length_max=60):
     """Return the tokens that are written after each of the ``prompts``, in one batch."""
     texts = Lockstep(decoder, [until(each, sampling, tokenizer) for each in prompts], sampling, seed=0)
     list(texts.passes(length_max))
-    return [each.tokens[each.start :] + each.end.rest for each in texts.writings]
+    return [each.whole[each.start :] for each in texts.writings]

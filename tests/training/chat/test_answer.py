@@ -1,7 +1,7 @@
 """Sampling, streaming and the end of an answer."""
 
+import itertools
 import math
-import random
 from unittest.mock import Mock
 
 import pytest
@@ -10,7 +10,7 @@ import torch
 from tokenizers import decoders, models, normalizers
 
 from gossamer.common.errors import GossamerError
-from gossamer.training.chat.answer import HELD_TOKENS_MAX, Answer, TextStream
+from gossamer.training.chat.answer import Answer
 from gossamer.training.chat.prompts import Prompt
 from gossamer.training.chat.sampling import Sampling
 from tests.training.tiny_models import VOCABULARY, tokenizer
@@ -30,22 +30,30 @@ def byte_fallback():
     return result
 
 
-@pytest.mark.parametrize("coder", [BYTE_LEVEL, byte_fallback()], ids=["byte-level", "byte fallback"])
-def test_stream_never_splits_a_character(coder):
-    rng = random.Random(0)
-    for _ in range(100):
-        text = "".join(rng.choices(["file", " line", " ", "\n", "é", "日本", "👩‍🔬", "a"], k=12))
-        stream = TextStream(coder)
-        assert "".join(map(stream.add, coder.encode(text).ids)) + stream.flush() == text
-
-
-def test_invalid_bytes_are_not_held_back_forever():
-    stream, broken = TextStream(BYTE_LEVEL), BYTE_LEVEL.encode("é").ids[1]
-    assert "".join(stream.add(broken) for _ in range(HELD_TOKENS_MAX)) == "\ufffd" * HELD_TOKENS_MAX
-
-
 def scripted(logits):
     return Mock(device=torch.device("cpu"), next_logits=Mock(side_effect=logits))
+
+
+def written(coder, tokens, max_tokens=0, context=999):
+    """Return the answer of a model that writes ``tokens`` and stops, and its pieces."""
+    decoder = scripted(torch.nn.functional.one_hot(torch.tensor([*tokens, STOP]))[:, None].float())
+    prompt = Prompt([1, 2], frozenset({STOP}), context, dropped=0)
+    answer, pieces = Answer(decoder, coder, prompt, Sampling(max_new_tokens=max_tokens), seed=0), []
+    while answer.finish_reason is None:
+        pieces.append(answer.step())
+    return answer, pieces
+
+
+@pytest.mark.parametrize("coder", [BYTE_LEVEL, byte_fallback()], ids=["byte-level", "byte fallback"])
+def test_no_piece_splits_a_character(coder):
+    words = ["file", " line", " ", "\n", "é", "日本", "👩‍🔬", "a"]
+    text = "a" + "".join(word for pair in itertools.product(words, repeat=2) for word in pair)
+    assert "".join(written(coder, coder.encode(text).ids)[1]) == text
+
+
+def test_an_invalid_byte_is_shown_with_the_next_character():
+    tokens = [BYTE_LEVEL.encode("é").ids[1], *BYTE_LEVEL.encode("A").ids]
+    assert written(BYTE_LEVEL, tokens)[1] == ["", "\ufffdA", ""]
 
 
 @pytest.mark.parametrize(
@@ -58,11 +66,7 @@ def scripted(logits):
     ],
 )
 def test_answer_ends_at_a_stop_token_or_a_limit(max_tokens, context, text, reason):
-    decoder = scripted(torch.eye(VOCABULARY)[[*BYTE_LEVEL.encode(" Aé B").ids, STOP, 1], None])
-    prompt = Prompt([1, 2], frozenset({STOP}), context, dropped=0)
-    answer, pieces = Answer(decoder, BYTE_LEVEL, prompt, Sampling(max_new_tokens=max_tokens), seed=0), []
-    while answer.finish_reason is None:
-        pieces.append(answer.step())
+    answer, pieces = written(BYTE_LEVEL, BYTE_LEVEL.encode(" Aé B").ids, max_tokens, context)
     assert ("".join(pieces), answer.text, answer.finish_reason) == (text, text, reason)
 
 

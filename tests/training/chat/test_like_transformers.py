@@ -11,7 +11,7 @@ import transformers
 
 from gossamer.common.errors import GossamerError
 from gossamer.training.chat.decoding import Decoder
-from gossamer.training.chat.sampler import Sampler
+from gossamer.training.chat.sampler import Sampler, drawn
 from gossamer.training.chat.sampling import Sampling
 from tests.training.chat.generating import answers
 from tests.training.families import FAMILIES
@@ -111,13 +111,13 @@ def test_processed_logits_are_equal_for_random_settings(model):
 
 @pytest.mark.parametrize("model", ["Llama 3"], indirect=True)
 def test_tokens_follow_the_settings_and_draws_the_plain_distribution(model):
-    plain, rows = torch.tensor([0.1, 0.2, 0.3, 0.4]), 4000
+    plain, rows = torch.tensor([0.1, 0.2, 0.3, 0.4]), 20_000
     sampling = Sampling(temperature=0.5, top_k=2, rules={"suppress_tokens": [3]})
-    sampler = Sampler(Decoder(model), sampling, seed=0, draws=8)
-    chosen = np.array(sampler.choose(plain.log().repeat(rows, 1), np.zeros((rows, 1), np.int64), [1] * rows))
+    sampler = Sampler(Decoder(model), sampling, seed=0, targets=drawn)
+    chosen = sampler.choose(plain.log().repeat(rows, 1), np.zeros((rows, 1), np.int64), [1] * rows)
     assert set(chosen[:, 0]) == {1, 2}
     assert (chosen[:, 0] == 2).mean() == pytest.approx(9 / 13, abs=0.03)
-    assert np.bincount(chosen[:, 1:].ravel()) / (8 * rows) == pytest.approx(plain.numpy(), abs=0.01)
+    assert np.bincount(chosen[:, 1]) / rows == pytest.approx(plain.numpy(), abs=0.01)
 
 
 @pytest.mark.parametrize("model", ["Llama 3"], indirect=True)

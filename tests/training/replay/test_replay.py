@@ -4,6 +4,7 @@ import itertools
 import json
 import random
 from contextlib import closing
+from types import SimpleNamespace
 from unittest.mock import patch
 
 import numpy as np
@@ -14,9 +15,7 @@ from msgspec.structs import replace
 
 from gossamer.training.chat.chat_check import QUESTIONS, THINKING_TOKENS_MAX, ChatCheck
 from gossamer.training.chat.decoding import Decoder, without_adapters
-from gossamer.training.chat.lockstep import Lockstep, until
 from gossamer.training.chat.prompts import ChatFormat
-from gossamer.training.chat.sampling import Sampling
 from gossamer.training.data.batches.windows import IGNORE_INDEX
 from gossamer.training.data.loading.location import DataLocation
 from gossamer.training.inner.trainer import Trainer
@@ -25,6 +24,7 @@ from gossamer.training.replay import budget
 from gossamer.training.replay.pool import Pool
 from gossamer.training.replay.replay import Replay
 from gossamer.training.replay.scripts import Chats
+from gossamer.training.replay.targets import LIKELIEST, likeliest, summed_divergence
 from gossamer.training.replay.topics import QUESTION_OPENINGS
 from gossamer.training.spec.token_rows import pack_rows
 from tests.devices.runs import relative_error
@@ -121,8 +121,8 @@ def test_writing_takes_at_most_a_tenth_of_the_run(folder, steps):
 def test_a_long_run_writes_for_a_fiftieth_of_its_time_and_stays_within_its_disk(batch_tokens, is_filled):
     step_s, batch_s, steps, writing_s, written = 14.0, 45.0, 30_000, 0.0, 0
     for step in range(1, steps):
-        spent = budget.Spent(step * step_s, writing_s, step * 3640, written, step / steps)
-        if seconds := min(batch_s, budget.writing_time(spent)):
+        allowed_s = budget.writing_time(step * step_s, writing_s, step * 3640, written, step / steps)
+        if seconds := min(batch_s, allowed_s):
             writing_s, written = writing_s + seconds, written + batch_tokens
         assert writing_s <= step * step_s / 10 + batch_s
     assert round(writing_s) <= steps * step_s / 50
@@ -177,8 +177,8 @@ def test_fewer_texts_are_written_at_once_if_memory_runs_out(folder):
 def test_a_tenth_of_the_tokens_is_replayed(folder):
     run = Run(folder)
     run.take(3)
-    replayed = sum(len(run.trainer.replay.sequences(step)) for step in range(90))
-    assert replayed / (replayed + 90 * run.spec.train.batch) == pytest.approx(0.1, abs=0.005)
+    replayed = sum(each.tokens.size for step in range(90) for each in run.trainer.replay.sequences(step))
+    assert replayed / (replayed + 90 * run.spec.step_tokens) == pytest.approx(0.1, abs=0.005)
 
 
 def test_the_writer_is_the_untrained_model_whatever_the_adapters_have_learned(folder):
@@ -191,35 +191,44 @@ def test_the_writer_is_the_untrained_model_whatever_the_adapters_have_learned(fo
     assert all(each.requires_grad for name, each in model.named_parameters() if "lora_" in name)
 
 
-def test_the_targets_of_a_stored_text_follow_the_model_s_probabilities(folder):
-    model = without_adapters(Run(folder).trainer.task.model)
-    sampling = Sampling(temperature=0.3, max_new_tokens=1)
-    scripts = [until([7, 8, 9], sampling, None) for _ in range(400)]
-    texts = Lockstep(Decoder(model), scripts, sampling, seed=0, draws=8)
-    list(texts.passes(8))
-    pool, rng = Pool(folder / "pool", context=3), random.Random(0)
-    pool.add(texts.writings, 1.0)
-    tokens, _, targets = map(np.concatenate, zip(*(pool.sample(rng) for _ in range(2000)), strict=True))
-    assert (tokens == [7, 8, 9]).all()
-    assert (targets[:, :2] == IGNORE_INDEX).all()
-    expected = model(input_ids=torch.tensor([[7, 8, 9]])).logits[0, -1].softmax(0).detach().numpy()
-    assert np.abs(np.bincount(targets[:, 2].ravel(), minlength=len(expected)) / 16000 - expected).max() < 0.01
+def gradient_of(trainer, sequence):
+    trainer._gradient.zero_()
+    trainer._objective.backward(trainer.task.as_batch(sequence), torch.tensor(1.0))
+    return trainer._gradient.clone()
 
 
-@pytest.mark.parametrize("chunk_tokens", [4, 1000])
-def test_the_gradient_of_a_replayed_sequence_is_the_mean_over_its_draws(folder, monkeypatch, chunk_tokens):
-    def gradient_for(targets):
-        trainer._gradient.zero_()
-        batch = trainer.task.as_batch(sequence._replace(targets=targets))
-        trainer._objective.backward(batch, torch.tensor(1.0))
-        return trainer._gradient.clone()
-
+def test_only_a_model_that_has_changed_gets_a_gradient(folder, monkeypatch):
     run = Run(folder)
+    trainer, untrained = run.trainer, run.trainer.read()
     run.take(3)
-    trainer, sequence = run.trainer, run.trainer.replay.pool.sample(random.Random(0))
-    monkeypatch.setattr("gossamer.training.inner.loss.chunk_tokens", lambda *_, **__: chunk_tokens)
-    single = [gradient_for(each.copy()) for each in np.moveaxis(sequence.targets, 2, 0)]
-    assert relative_error(gradient_for(sequence.targets), torch.stack(single).mean(0)) < 1e-3
+    sequence = trainer.replay.pool.sample(random.Random(0))
+    changed = gradient_of(trainer, sequence)
+    monkeypatch.setattr("gossamer.training.inner.loss.chunk_tokens", lambda *_, **__: 4)
+    assert relative_error(gradient_of(trainer, sequence), changed) < 1e-3
+    trainer.write(untrained)
+    assert gradient_of(trainer, sequence).norm() < 1e-2 * changed.norm()
+
+
+def test_the_loss_is_the_divergence_with_the_unlikely_tokens_as_one():
+    old, new = 3 * torch.randn(2, 5, LIKELIEST + 1, generator=torch.Generator().manual_seed(0))
+    targets = likeliest(old, None)
+    targets[0], new[0, 0] = IGNORE_INDEX, 99.0
+    exact = torch.nn.functional.kl_div(new[1:].log_softmax(1), old[1:].softmax(1), reduction="sum")
+    assert summed_divergence(new, targets) == pytest.approx(exact, rel=0.01)
+    assert summed_divergence(old / 0.7, targets) > 0.01 < summed_divergence(0.7 * old, targets)
+
+
+@pytest.mark.parametrize(("per_step", "length"), [(2, 5), (7, 7)])
+def test_sequences_are_as_long_as_a_step_s_share_or_the_longest_text(tmp_path, per_step, length):
+    def text(tokens):
+        return SimpleNamespace(tokens=tokens, read=len(tokens), targets=np.ones((2, 2 * LIKELIEST)))
+
+    (pool := Pool(tmp_path)).add([text([1, 2, 3, 4, 5])], per_step, 1.0)
+    tokens, positions, targets = pool.sample(random.Random(0))
+    assert tokens.tolist() == [[1, 2, 3, 4, 5, 0, 0][:length]]
+    assert positions.tolist() == [[0, 1, 2, 3, 4, 0, 1][:length]]
+    assert np.flatnonzero(targets[0, :, 0] != IGNORE_INDEX).tolist() == [3, 4]
+    assert sum(each.nbytes for each in (tokens, positions, targets)) == length * budget.POOL_BYTES_PER_TOKEN
 
 
 def scripted(script, chat_format, replies):

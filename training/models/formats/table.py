@@ -1,7 +1,6 @@
 """The forms in which a frozen base model can be held. To add a quantized one, write its file and list it here."""
 
-from collections.abc import Iterable, Sequence
-from dataclasses import replace
+from collections.abc import Sequence
 from typing import Literal, NamedTuple, cast
 
 import torch
@@ -52,11 +51,6 @@ def speeds_on(machine: DeviceCapabilities) -> dict[BaseDtype, float]:
 
 def speed_of(dtype: BaseDtype, rates: Rates) -> float:
     return (rates.formats.get(dtype) or FORMATS[dtype].typical_speed) if dtype in FORMATS else 1.0
-
-
-def without_formats(machine: DeviceCapabilities, names: Iterable[str]) -> DeviceCapabilities:
-    formats = {**machine.rates.formats, **dict.fromkeys(names, 0.0)}
-    return replace(machine, rates=replace(machine.rates, formats=formats))
 
 
 def setting_of(dtype: BaseDtype) -> BaseSetting:

@@ -158,7 +158,7 @@ def test_eval_loads_an_earlier_run_while_a_node_is_in_another(gossamer, home, mo
 
 
 def test_chat_loads_an_earlier_run_while_a_node_is_in_another(gossamer, home, monkeypatch):
-    async def load(home, run, which, settings):
+    async def load(home, run, which, settings, must_chat):
         raise GossamerError(f"loading {run.spec.name}")
 
     monkeypatch.setattr("gossamer.node.model.chat_models.load_last_result", load)

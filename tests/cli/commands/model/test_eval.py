@@ -18,8 +18,8 @@ from gossamer.node.base.base import spec_based_on
 from gossamer.node.daemon.control.socket import ask
 from gossamer.node.home.config import NodeConfig
 from gossamer.node.home.creation import prepare_home
+from gossamer.node.model import frozen_base
 from gossamer.node.shared_data.pinning_pairs import with_pairs
-from gossamer.training.chat import memory
 from gossamer.training.data.loading.location import DataLocation
 from gossamer.training.devices.capabilities import DeviceCapabilities
 from gossamer.training.publish.model_card import ModelCard
@@ -195,7 +195,7 @@ def test_only_the_answers_of_conversations_are_scored(scored, tmp_path):
     )
 
 
-def test_adapters_score_the_same_on_a_base_that_does_not_fit(scored, tmp_path, monkeypatch):
+def test_adapters_score_the_same_on_a_base_that_does_not_fit(scored, tmp_path, monkeypatch, log_entries):
     run = make_run(tmp_path, with_layers("Llama 3", num_hidden_layers=16), "q_proj")
     trainer = run.trainer("cpu")
     gradient_of(trainer)
@@ -205,15 +205,11 @@ def test_adapters_score_the_same_on_a_base_that_does_not_fit(scored, tmp_path, m
     )
     arguments = "--model", "tuned", "--data", "texts.jsonl", "--pairs", "pairs.tsv", "--bytes", "600"
     (resident,) = scored(*arguments)
-    chosen, choose = [], memory.choose_frozen_base
     monkeypatch.setattr(
-        memory, "detect_capabilities", lambda _: DeviceCapabilities("cpu", 250_000, fast_bf16=False)
-    )
-    monkeypatch.setattr(
-        memory, "choose_frozen_base", lambda *given: chosen.append(choose(*given)) or chosen[0]
+        frozen_base, "detect_capabilities", lambda _: DeviceCapabilities("cpu", 250_000, fast_bf16=False)
     )
     (streamed,) = scored(*arguments)
-    assert chosen[0].streaming
+    assert any("will be slow" in each["event"] for each in log_entries)
     assert (resident["bits_per_byte"], resident["accuracy"]) == figures(streamed)
 
 
