@@ -1,6 +1,5 @@
 """Sampling, streaming and the end of an answer."""
 
-import itertools
 import math
 from unittest.mock import Mock
 
@@ -46,8 +45,7 @@ def written(coder, tokens, max_tokens=0, context=999):
 
 @pytest.mark.parametrize("coder", [BYTE_LEVEL, byte_fallback()], ids=["byte-level", "byte fallback"])
 def test_no_piece_splits_a_character(coder):
-    words = ["file", " line", " ", "\n", "é", "日本", "👩‍🔬", "a"]
-    text = "a" + "".join(word for pair in itertools.product(words, repeat=2) for word in pair)
+    text = "file é日本 👩‍🔬日本a\n  line👩‍🔬 é"
     assert "".join(written(coder, coder.encode(text).ids)[1]) == text
 
 

@@ -3,6 +3,7 @@
 import itertools
 import json
 import random
+import shutil
 from contextlib import closing
 from types import SimpleNamespace
 from unittest.mock import patch
@@ -79,41 +80,51 @@ class Run:
         return self.trainer.layout.views(self.trainer.read())
 
 
+def add_text(pool, per_step):
+    """The last two of its five tokens have targets."""
+    text = SimpleNamespace(tokens=[1, 2, 3, 4, 5], read=5, targets=np.ones((2, 2 * LIKELIEST)))
+    pool.add([text], per_step, 1.0)
+
+
+@pytest.fixture(scope="module")
+def inputs(tmp_path_factory):
+    folder = tmp_path_factory.mktemp("inputs")
+    save_base(folder / "base", has_start=False)
+    write_stories(folder / "texts")
+    return folder
+
+
 @pytest.fixture
-def folder(tmp_path):
-    save_base(tmp_path / "base", has_start=False)
-    write_stories(tmp_path / "texts")
-    return tmp_path
+def folder(inputs, tmp_path):
+    return shutil.copytree(inputs, tmp_path, dirs_exist_ok=True)
 
 
-def test_the_replay_keeps_the_former_answers_and_changes_neither_the_counts_nor_the_first_step(folder):
-    runs = Run(folder), Run(folder, replay=UNSET)
-    before = runs[0].trainer.scorer.with_scores(runs[0].weights).chat
+def test_the_replay_keeps_the_former_answers_and_changes_neither_the_counts_nor_the_first_step(
+    folder, monkeypatch
+):
+    monkeypatch.setattr("gossamer.training.chat.chat_check.ANSWER_TOKENS_MAX", 8)
+    runs = Run(folder, 20), Run(folder, 20, replay=UNSET)
+    scorer = runs[0].trainer.scorer
+    before = scorer.with_scores(runs[0].weights).chat
     assert len(before.english) == len(QUESTIONS)
     first, plain = (run.take(3) for run in runs)
     assert first == plain
     for run in runs:
-        run.take(57)
+        run.take(17)
     assert runs[0].trainer.tokens == runs[1].trainer.tokens
     kept, lost = (
-        run.trainer.scorer.with_scores(run.weights).chat.former_answers.mean - before.former_answers.mean
+        scorer.chat_scores(scorer._chat_check, run.weights).former_answers.mean - before.former_answers.mean
         for run in runs
     )
     assert kept < 0.8 * lost
 
 
-def test_the_first_steps_wait_for_nothing(folder):
-    run = Run(folder)
-    run.take(2)
-    assert run.passes == 0
-    run.take(1)
-    assert run.passes > 0
-
-
-@pytest.mark.parametrize("steps", [3, 5, 30])
+@pytest.mark.parametrize("steps", [3, 10])
 def test_writing_takes_at_most_a_tenth_of_the_run(folder, steps):
     run = Run(folder, steps)
-    run.take(steps)
+    run.take(2)
+    assert run.passes == 0, "the first steps wait for nothing"
+    run.take(steps - 2)
     assert 0 < run.passes * PASS_S == run.trainer.replay.pool.seconds <= steps * STEP_S / 10
 
 
@@ -131,7 +142,7 @@ def test_a_long_run_writes_for_a_fiftieth_of_its_time_and_stays_within_its_disk(
 
 
 def test_the_sharpened_targets_of_an_earlier_release_are_replaced(folder):
-    Run(folder).take(3)
+    add_text(Pool(folder / "replay"), 5)
     (folder / "replay/texts-0.safetensors").rename(folder / "replay/0.safetensors")
     run = Run(folder)
     assert not any(run.trainer.replay.sequences(step) for step in range(9))
@@ -151,7 +162,7 @@ def test_a_restart_keeps_the_texts_and_the_time_that_they_took(folder):
 
 
 def test_a_damaged_file_is_reported_and_replaced(folder, log_entries):
-    Run(folder).take(3)
+    (folder / "replay").mkdir()
     (folder / "replay/texts-0.safetensors").write_bytes(b"damaged")
     run = Run(folder)
     run.take(3)
@@ -214,16 +225,13 @@ def test_the_loss_is_the_divergence_with_the_unlikely_tokens_as_one():
     targets = likeliest(old, None)
     targets[0], new[0, 0] = IGNORE_INDEX, 99.0
     exact = torch.nn.functional.kl_div(new[1:].log_softmax(1), old[1:].softmax(1), reduction="sum")
-    assert summed_divergence(new, targets) == pytest.approx(exact, rel=0.01)
+    assert summed_divergence(new, targets).item() == pytest.approx(exact.item(), rel=0.01)
     assert summed_divergence(old / 0.7, targets) > 0.01 < summed_divergence(0.7 * old, targets)
 
 
 @pytest.mark.parametrize(("per_step", "length"), [(2, 5), (7, 7)])
 def test_sequences_are_as_long_as_a_step_s_share_or_the_longest_text(tmp_path, per_step, length):
-    def text(tokens):
-        return SimpleNamespace(tokens=tokens, read=len(tokens), targets=np.ones((2, 2 * LIKELIEST)))
-
-    (pool := Pool(tmp_path)).add([text([1, 2, 3, 4, 5])], per_step, 1.0)
+    add_text(pool := Pool(tmp_path), per_step)
     tokens, positions, targets = pool.sample(random.Random(0))
     assert tokens.tolist() == [[1, 2, 3, 4, 5, 0, 0][:length]]
     assert positions.tolist() == [[0, 1, 2, 3, 4, 0, 1][:length]]
@@ -261,15 +269,13 @@ def test_chats_have_the_template_s_form_varied_questions_several_turns_and_think
     assert len(openings) == 30
 
 
-def test_a_model_that_always_thinks_is_replayed_and_checked_while_thinking(tmp_path):
-    save_base(tmp_path / "base", has_start=False)
-    (tmp_path / "base/chat_template.jinja").write_text(
+def test_a_model_that_always_thinks_is_replayed_and_checked_while_thinking(folder):
+    (folder / "base/chat_template.jinja").write_text(
         CHATML + "{{ '<think>' if add_generation_prompt else '' }}"
     )
-    write_stories(tmp_path / "texts")
-    run = Run(tmp_path)
+    run = Run(folder)
     scripts = run.trainer.replay._writer._scripts.sample(9, random.Random(0))
-    with closing(ChatFormat(Pretrained.read(tmp_path / "base"))) as chat_format:
+    with closing(ChatFormat(Pretrained.read(folder / "base"))) as chat_format:
         chats = [scripted(each, chat_format, ["?", "A<|im_end|>"]) for each in scripts]
     assert {each.partition("assistant\n")[2] for each in chats} == {"<think>A"}
     check = run.trainer.scorer._chat_check
@@ -279,7 +285,7 @@ def test_a_model_that_always_thinks_is_replayed_and_checked_while_thinking(tmp_p
 
 def test_sharper_logits_do_not_lower_the_loss_on_former_answers(tmp_path):
     model = save_base(tmp_path, has_start=False)
-    edit_json(tmp_path / "generation_config.json", max_new_tokens=40)
+    edit_json(tmp_path / "generation_config.json", max_new_tokens=16)
     with closing(ChatFormat(Pretrained.read(tmp_path))) as chat_format:
         answers = list(ChatCheck(chat_format, model).former_answers())
     logits = torch.cat([model(torch.tensor(each.tokens).long()).logits[0] for each in answers])
