@@ -58,7 +58,8 @@ class TextGenerator:
                     if piece.reply is not None:
                         return piece.reply
             finally:
-                with trio.move_on_after(END_ANSWER_S, shield=True), contextlib.suppress(GossamerError):
+                deadline_s = trio.current_time() + END_ANSWER_S
+                with trio.CancelScope(deadline=deadline_s, shield=True), contextlib.suppress(GossamerError):
                     await self._model.ask(EndAnswer(number), NoneType)
 
     async def sample(self, request: Sample) -> dict[str, Any]:

@@ -55,7 +55,7 @@ def test_the_choice_follows_the_free_memory(run):
     assert choose(cpu_with(1 << 20)) == FrozenBase("fp32")
     assert choose(cpu_with(400_000)) == FrozenBase("bf16")
     assert choose(cpu_with(TIGHT, fast_bf16=True)) == FrozenBase("bf16", Streaming("disk", 10))
-    assert choose(cpu_with(TIGHT)) == FrozenBase("fp32", Streaming("disk", 0))
+    assert choose(cpu_with(TIGHT)) == FrozenBase("fp32", Streaming("disk", 1))
     with pytest.raises(FitError, match="does not fit in the memory of cpu"):
         choose(cpu_with(50_000))
 

@@ -103,14 +103,14 @@ def test_the_replay_keeps_the_former_answers_and_changes_neither_the_counts_nor_
     folder, monkeypatch
 ):
     monkeypatch.setattr("gossamer.training.chat.chat_check.ANSWER_TOKENS_MAX", 8)
-    runs = Run(folder, 20), Run(folder, 20, replay=UNSET)
+    runs = Run(folder), Run(folder, replay=UNSET)
     scorer = runs[0].trainer.scorer
     before = scorer.with_scores(runs[0].weights).chat
     assert len(before.english) == len(QUESTIONS)
     first, plain = (run.take(3) for run in runs)
     assert first == plain
     for run in runs:
-        run.take(17)
+        run.take(57)
     assert runs[0].trainer.tokens == runs[1].trainer.tokens
     kept, lost = (
         scorer.chat_scores(scorer._chat_check, run.weights).former_answers.mean - before.former_answers.mean

@@ -6,6 +6,7 @@ import random
 import shutil
 from functools import partial
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 import torch
@@ -195,7 +196,7 @@ def test_only_the_answers_of_conversations_are_scored(scored, tmp_path):
     )
 
 
-def test_adapters_score_the_same_on_a_base_that_does_not_fit(scored, tmp_path, monkeypatch, log_entries):
+def test_adapters_score_the_same_on_a_base_that_does_not_fit(scored, tmp_path, monkeypatch):
     run = make_run(tmp_path, with_layers("Llama 3", num_hidden_layers=16), "q_proj")
     trainer = run.trainer("cpu")
     gradient_of(trainer)
@@ -208,8 +209,9 @@ def test_adapters_score_the_same_on_a_base_that_does_not_fit(scored, tmp_path, m
     monkeypatch.setattr(
         frozen_base, "detect_capabilities", lambda _: DeviceCapabilities("cpu", 250_000, fast_bf16=False)
     )
+    monkeypatch.setattr(frozen_base, "streaming_of", planned := Mock(wraps=frozen_base.streaming_of))
     (streamed,) = scored(*arguments)
-    assert any("will be slow" in each["event"] for each in log_entries)
+    assert planned.call_args.args[0].stream_from
     assert (resident["bits_per_byte"], resident["accuracy"]) == figures(streamed)
 
 
