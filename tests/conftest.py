@@ -29,7 +29,8 @@ from gossamer.netsim.world.determinism import SimClock, deterministic_scheduling
 from gossamer.netsim.world.shared_work import memoize_registers, trust_own_encodings
 from gossamer.node.daemon.monitoring.activity import ACTIVITY
 from tests.costs import Costs
-from tests.preloaded.client import Servers, popen_through
+from tests.preloaded import shortcuts
+from tests.preloaded.client import popen_through, shared_server
 
 DISABLE_AVX512 = {"ATEN_CPU_CAPABILITY": "avx2", "NPY_DISABLE_CPU_FEATURES": "X86_V4 AVX512_ICL AVX512_SPR"}
 """Environment variables that torch and NumPy read at import time.
@@ -217,17 +218,31 @@ def undisturbed_nodes() -> Iterator[None]:
 
 
 @pytest.fixture(scope="session")
-def fork_servers() -> Iterator[Servers]:
-    with Servers() as servers:
-        yield servers
+def fork_server(tmp_path_factory: pytest.TempPathFactory) -> str | None:
+    """On Linux, the address of a process that has imported Gossamer and its libraries for all workers."""
+    if sys.platform != "linux":
+        return None
+    folder = tmp_path_factory.getbasetemp()
+    if "PYTEST_XDIST_WORKER" in os.environ:
+        return shared_server(folder.parent, os.getppid())
+    return shared_server(folder, os.getpid())
 
 
 @pytest.fixture(scope="module")
-def preloaded(fork_servers: Servers) -> Iterator[None]:
+def preloaded(fork_server: str | None) -> Iterator[None]:
     """On Linux, fork this module's nodes, trainers and commands from a process that has done their imports."""
     with pytest.MonkeyPatch.context() as patch:
-        if sys.platform == "linux":
-            patch.setattr(subprocess, "Popen", popen_through(fork_servers.address_for))
+        if fork_server:
+            patch.setattr(subprocess, "Popen", popen_through(fork_server))
+        yield
+
+
+@pytest.fixture(scope="module")
+def hurried(preloaded: None) -> Iterator[None]:
+    """Like ``preloaded``, with shorter waits and measurements."""
+    with pytest.MonkeyPatch.context() as patch:
+        shortcuts.shorten(patch, shortcuts.USUAL)
+        shortcuts.take_shortcuts(patch)
         yield
 
 

@@ -1,3 +1,5 @@
+import gc
+
 import pytest
 import torch
 
@@ -7,6 +9,12 @@ from gossamer.loop.schedulers import Schedulers
 from gossamer.loop.steps import StepWatcher, unwrap_optimizer
 from gossamer.loop.swarm import _listed
 from gossamer.node.runs.program_state import ProgramPosition
+
+
+@pytest.fixture(autouse=True)
+def _frozen_heap():
+    """A Trainer collects garbage several times, and would scan all libraries each time."""
+    gc.freeze()
 
 
 @pytest.fixture

@@ -12,7 +12,7 @@ from gossamer import Swarm, SwarmError, WhitenedLoRA
 from tests.compatibility.stored_homes import LOG, contents, has_company, head, node, status_when
 from tests.compatibility.stored_homes import unpack as unpack
 
-pytestmark = [pytest.mark.system, pytest.mark.usefixtures("preloaded")]
+pytestmark = [pytest.mark.system, pytest.mark.usefixtures("hurried")]
 
 HOME = Path("home")
 

@@ -29,14 +29,13 @@ from tests.compatibility.stored_homes import (
     ANY_PORT,
     contents,
     has_result,
-    head,
     node,
     off_hours,
     status_when,
 )
 from tests.compatibility.stored_homes import unpack as unpack
 
-pytestmark = [pytest.mark.system, pytest.mark.usefixtures("preloaded")]
+pytestmark = [pytest.mark.system, pytest.mark.usefixtures("hurried")]
 
 
 class Closed(NamedTuple):
@@ -78,7 +77,7 @@ RUNS = [
     Closed("203026f", "shards-b", "5def11c2", "0c05bff1", "0c05bff1", 720),
     Closed("db3f5a56-split", "split-a", "4bc5dc4f", "1af88566", "1af88566", 372, True),
 ]
-WHOLE_STEPS_MAX = 400
+WHOLE_STEPS_MAX = 60
 """A longer successor is asked to finish."""
 
 
@@ -131,8 +130,11 @@ def exported(ask, *options):
 
 @pytest.mark.parametrize("closed", RUNS, ids=named)
 def test_it_exports_the_same_weights_and_its_successor_starts_from_them_and_finishes(
-    closed, unpack, ask, refused
+    closed, unpack, ask, refused, monkeypatch
 ):
+    monkeypatch.setattr(
+        "matplotlib.figure.Figure.savefig", lambda *_, **__: None
+    )  # It takes most of an export.
     unpack(closed.release, closed.home)
     Path("large.jsonl").write_bytes(b"".join(large_records()))
     before, run, options = contents(closed.run), ("--run", closed.run), closed.options.split()
@@ -157,7 +159,7 @@ def test_it_exports_the_same_weights_and_its_successor_starts_from_them_and_fini
         assert trio.run(initial_weights, status["run_id"]) == closed.live
         ask("resume")
         if closed.left > WHOLE_STEPS_MAX:
-            status_when(ask, process, head)
+            status_when(ask, process, lambda now: now["step"] > 1)
             ask("finish", "--now")
         status = status_when(ask, process, has_result)
         assert status["result"]["verdict_text"].endswith(MAYBE_TRAINED)

@@ -16,7 +16,7 @@ from tests.compatibility.stored_homes import unpack as unpack
 
 pytestmark = [
     pytest.mark.system,
-    pytest.mark.usefixtures("preloaded"),
+    pytest.mark.usefixtures("hurried"),
     pytest.mark.skipif(sys.platform != "linux", reason="it forks"),
 ]
 

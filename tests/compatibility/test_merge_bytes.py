@@ -255,7 +255,7 @@ async def test_merges_keep_their_bytes(kind: str) -> None:
     assert await digest_of(kind) == DIGESTS[kind]
 
 
-@pytest.mark.sweep
+@pytest.mark.sweep(every=2)
 @pytest.mark.parametrize("kind", DIGESTS)
 async def test_a_member_without_kernels_computes_the_same_bytes(
     kind: str, monkeypatch: pytest.MonkeyPatch

@@ -31,7 +31,7 @@ from gossamer.training.spec.run_spec import canonical_bytes
 from tests.compatibility.stored_homes import ANY_PORT, digest_of, node, off_hours, status_when
 from tests.compatibility.stored_homes import unpack as unpack
 
-pytestmark = [pytest.mark.system, pytest.mark.usefixtures("preloaded")]
+pytestmark = [pytest.mark.system, pytest.mark.usefixtures("hurried")]
 
 
 class Stored(NamedTuple):

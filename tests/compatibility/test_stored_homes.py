@@ -21,7 +21,7 @@ from tests.compatibility.answers import missing_keys, shape
 from tests.process.single_node import running
 from tests.process.swarm import WAIT_S_MAX
 
-pytestmark = [pytest.mark.system, pytest.mark.usefixtures("preloaded")]
+pytestmark = [pytest.mark.system, pytest.mark.usefixtures("hurried")]
 
 HERE = Path(__file__).parent
 EXAMPLES = HERE / "homes" / "examples.npz"

@@ -10,8 +10,9 @@ import pytest
 from tests.compatibility.answers import missing_keys, shape
 from tests.compatibility.stored_homes import ANY_PORT, LOG, has_result, node, off_hours, status_when
 from tests.compatibility.stored_homes import unpack as unpack
+from tests.preloaded.shortcuts import shorten
 
-pytestmark = [pytest.mark.system, pytest.mark.usefixtures("preloaded")]
+pytestmark = [pytest.mark.system, pytest.mark.usefixtures("hurried")]
 
 PROBED_STATE = "9a399a15a42651befadb731e1d2687929de1c07c73a4bf5d83b7208855147fe4"
 
@@ -86,9 +87,11 @@ def agrees_with_the_other_member(status):
     return status["records"]["agree"] and status["reading"] and status["reading"]["members"] == 2
 
 
-def test_a_one_byte_run_of_203026f_takes_exactly_its_remaining_steps(unpack, start):
+def test_a_one_byte_run_of_203026f_takes_exactly_its_remaining_steps(unpack, start, monkeypatch):
     unpack("203026f", "byte-b", "byte-a")
-    friend = start("byte-b")
+    with monkeypatch.context() as patch:
+        shorten(patch, {"node.one_byte.mode.RETURN_S": 0.0})  # The other member is not running yet.
+        friend = start("byte-b")
     assert_probes_are_kept(friend, step=18, run_step=68, cause="request")
     model = ("--model", "./base", "--one-byte", "--name", "stored-one-byte", "--private")
     data = ("--data", "chats.jsonl", "--share-data", "--epochs", "6")

@@ -16,7 +16,7 @@ from gossamer.loop.errors import log
 from gossamer.loop.step_times import Bursts, StepTimes
 from tests.loop.watching import LOOPBACK, WAIT_S, status, wait_until
 
-pytestmark = [pytest.mark.system, pytest.mark.usefixtures("preloaded")]
+pytestmark = [pytest.mark.system, pytest.mark.usefixtures("hurried")]
 
 BURST = 10
 

@@ -12,7 +12,7 @@ import pytest
 from gossamer.common.processes import module_environment
 from tests.loop.watching import LOOPBACK, WAIT_S
 
-pytestmark = [pytest.mark.system, pytest.mark.usefixtures("preloaded")]
+pytestmark = [pytest.mark.system, pytest.mark.usefixtures("hurried")]
 
 NOTEBOOK = json.loads((Path(__file__).parents[2] / "examples" / "notebook.ipynb").read_text("utf-8"))
 CELLS = {cell["id"]: "".join(cell["source"]) for cell in NOTEBOOK["cells"] if cell["cell_type"] == "code"}

@@ -3,8 +3,6 @@
 import copy
 import shutil
 import signal
-import subprocess
-import sys
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
@@ -21,9 +19,9 @@ from gossamer.loop.pacing import Pacing
 from gossamer.node.home.folder import Home
 from tests.loop.optimizers import DualAveraging, MasterSGD
 from tests.loop.ordinary_program import SCHEDULERS, STEPS, Program, batch, step_scheduler
-from tests.loop.watching import LOOPBACK, WAIT_S, status, wait_until
+from tests.loop.watching import LOOPBACK, WAIT_S, run_program, status, wait_until
 
-pytestmark = [pytest.mark.system, pytest.mark.usefixtures("preloaded")]
+pytestmark = [pytest.mark.system, pytest.mark.usefixtures("hurried")]
 
 OPTIMIZERS = {
     "sgd": lambda parameters: optim.SGD(parameters, 0.05, momentum=0.9, nesterov=True),
@@ -96,9 +94,9 @@ with program.swarm("first", sys.argv[1]):
 """
 
 
-def test_a_program_resumes_after_sigterm_and_its_finished_run_stays_as_it_is(homes, warnings):
+def test_a_program_resumes_after_sigterm_and_its_finished_run_stays_as_it_is(homes, warnings, tmp_path):
     home, plain, program = homes[0], Program(1), Program(2)
-    assert subprocess.run([sys.executable, "-c", TERMINATED, home]).returncode == -signal.SIGTERM
+    assert run_program(tmp_path, TERMINATED, home).returncode == -signal.SIGTERM
     plain.run(range(35))
     with pytest.raises(gossamer.SwarmError, match="past the end of its scheduler OneCycleLR"):  # noqa: PT012, SIM117
         with program.swarm("first", home) as swarm:

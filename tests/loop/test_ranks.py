@@ -13,7 +13,7 @@ from gossamer.common.processes import module_environment
 from gossamer.node.home.folder import Home
 from tests.preloaded.client import descendants
 
-pytestmark = [pytest.mark.system, pytest.mark.usefixtures("preloaded")]
+pytestmark = [pytest.mark.system, pytest.mark.usefixtures("hurried")]
 
 PROGRAM = "tests.loop.ranks_program"
 TORCHRUN = [

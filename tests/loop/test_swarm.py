@@ -3,8 +3,6 @@
 import copy
 import os
 import signal
-import subprocess
-import sys
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
@@ -25,9 +23,9 @@ from gossamer.node.home.folder import Home
 from gossamer.training.spec.defaults import custom_run, is_for_strangers
 from gossamer.training.spec.models import CustomSpec
 from gossamer.training.spec.tensor_table import TensorEntry, pack_table
-from tests.loop.watching import LOOPBACK, WAIT_S, status, wait_until
+from tests.loop.watching import LOOPBACK, WAIT_S, run_program, status, wait_until
 
-pytestmark = [pytest.mark.system, pytest.mark.usefixtures("preloaded")]
+pytestmark = [pytest.mark.system, pytest.mark.usefixtures("hurried")]
 
 
 class Loop:
@@ -73,6 +71,14 @@ class Loop:
             time.sleep(0.01)
 
 
+def change_new_runs(monkeypatch, section, **values):
+    def new_run(*arguments, **options):
+        spec = custom_run(*arguments, **options)
+        return replace(spec, **{section: replace(getattr(spec, section), **values)})
+
+    monkeypatch.setattr("gossamer.loop.member.custom_run", new_run)
+
+
 def assert_same(first, second):
     torch.testing.assert_close(first.model.state_dict(), second.model.state_dict(), rtol=0, atol=0)
 
@@ -114,7 +120,7 @@ def test_alone_a_loop_trains_as_without_gossamer_through_interruptions_and_the_d
     torch.testing.assert_close(load_file(out), dict(loop.model.state_dict()), check_dtype=False)
 
 
-def test_a_loop_waits_while_its_node_has_no_seat(homes, warnings, tmp_path, monkeypatch, fresh_interpreters):
+def test_a_loop_waits_while_its_node_has_no_seat(homes, warnings, tmp_path, monkeypatch):
     crowded, loop, is_seated_again = tmp_path / "crowded", Loop(0), threading.Event()
     monkeypatch.setenv("CROWDED_FILE", str(crowded))
     monkeypatch.setenv("PYTHONPATH", str(Path(__file__).with_name("crowded")), prepend=os.pathsep)
@@ -154,11 +160,7 @@ def test_a_public_run_has_the_rules_for_strangers(homes):
 
 @pytest.mark.parametrize("shards", [UNSET, 4], ids=["whole", "shards"])
 def test_two_members_end_with_the_same_weights(homes, monkeypatch, shards):
-    def new_run(*arguments, **options):
-        spec = custom_run(*arguments, **options)
-        return replace(spec, outer=replace(spec.outer, shards=shards))
-
-    monkeypatch.setattr("gossamer.loop.member.custom_run", new_run)
+    change_new_runs(monkeypatch, "outer", shards=shards)
     first, second, joined = Loop(1), Loop(2), threading.Event()
     with first.swarm("pair", homes[0]) as swarm, ThreadPoolExecutor(1) as pool:
         assert status(homes[0])["private"]
@@ -196,12 +198,16 @@ def test_two_members_end_with_the_same_weights(homes, monkeypatch, shards):
     assert first.loss(2000) < 0.5 * Loop(1).loss(2000)
 
 
-@pytest.mark.timeout(900)
-def test_loops_that_trained_in_turn_continue_from_the_mean_and_keep_their_branches(homes, tmp_path):
+def test_loops_that_trained_in_turn_continue_from_the_mean_and_keep_their_branches(
+    homes, tmp_path, monkeypatch
+):
     def leave(swarm, home):
         swarm.close(wait=False)
         assert not main(["stop", "--home", str(home)])
 
+    change_new_runs(
+        monkeypatch, "merge", period_s=3.0
+    )  # The second member waits three periods for the first.
     loops = Loop(0), Loop(1)
     with loops[0].swarm("turns", homes[0]) as swarm:
         invite = swarm.invite()
@@ -224,7 +230,7 @@ def test_loops_that_trained_in_turn_continue_from_the_mean_and_keep_their_branch
     torch.testing.assert_close(exported(homes[1], "--branch", "1"), apart[1], rtol=0, atol=1e-4)
 
 
-def test_mistakes_are_explained(homes, warnings):
+def test_mistakes_are_explained(homes, warnings, tmp_path):
     home, loop = homes[0], Loop(0)
     for where, cause in [("My Run", "not an invite, a run id or a name"), ("gossamer:join/1/abc", "invite")]:
         with pytest.raises(gossamer.SwarmError, match=cause):
@@ -234,7 +240,7 @@ def test_mistakes_are_explained(homes, warnings):
     with pytest.raises(gossamer.SwarmError, match=r"3\.bias was replaced"), loop.swarm("mistakes", home):  # noqa: PT012
         loop.train(3)
         code = f"from tests.loop.test_swarm import Loop; Loop(0).swarm('mistakes', {str(home)!r}).start()"
-        second = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True)
+        second = run_program(tmp_path, code)
         loop.model[3].bias = nn.Parameter(torch.zeros(4))
         loop.train_until(lambda: False)
     assert f"another program (process {os.getpid()}) is already training in this home" in second.stderr

@@ -11,7 +11,6 @@ import select
 import socket
 import subprocess
 import sys
-import tempfile
 import threading
 from itertools import takewhile
 from pathlib import Path
@@ -28,8 +27,7 @@ COMMAND_LINE_ROOM = " " * 4096
 SERVER_SETTINGS = {
     "PYTHONPATH": str(Path(__file__).parents[2]),
     "OMP_NUM_THREADS": "1",  # Thread pools do not survive a fork.
-    "HF_HUB_DISABLE_PROGRESS_BARS": "1",  # A node sets this and the next before it imports transformers.
-    "USE_HUB_KERNELS": "0",
+    "HF_HUB_DISABLE_PROGRESS_BARS": "1",  # A node sets this before it imports transformers.
 }
 
 
@@ -43,49 +41,29 @@ class Request(msgspec.Struct):
     caller: int
 
 
-class Servers(contextlib.ExitStack):
-    """One server for each set of Hugging Face settings, which its libraries read when they are imported."""
-
-    def __init__(self):
-        super().__init__()
-        self._addresses = {}
-
-    def address_for(self, environment):
-        environment = environment | SERVER_SETTINGS
-        settings = frozenset(
-            item for item in environment.items() if item[0].startswith(("HF_", "HOME", "XDG_CACHE_HOME"))
-        )
-        if settings not in self._addresses:
-            self._addresses[settings] = self._start(environment)
-        return self._addresses[settings]
-
-    def _start(self, environment):
-        folder = self.enter_context(tempfile.TemporaryDirectory())
-        with socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET) as listener:
-            listener.bind(f"{folder}/socket")
-            listener.listen()
-            server = Popen(
-                [
-                    sys.executable,
-                    "-P",
-                    "-m",
-                    "tests.preloaded.server",
-                    str(listener.fileno()),
-                    COMMAND_LINE_ROOM,
-                ],
-                stdin=subprocess.PIPE,
-                stdout=subprocess.PIPE,
-                cwd=folder,
-                env=environment,
-                pass_fds=[listener.fileno()],
-            )
-            self.enter_context(server)
-            return listener.getsockname()
+def shared_server(folder, owner):
+    """Return the address of the server in ``folder``. The first caller starts it. It ends with ``owner``, a pid."""
+    address = f"{folder}/fork"
+    with socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET) as listener:
+        listener.bind(f"{address}-{os.getpid()}")
+        listener.listen()
+        with contextlib.suppress(FileExistsError):
+            os.link(listener.getsockname(), address)
+            _start_server(listener.fileno(), folder, owner)
+    return address
 
 
-def popen_through(address_for):
-    """Return a replacement for ``subprocess.Popen``. ``address_for`` finds the server for a command's environment."""
-    return type("Popen", (ForkedProcess,), {"address_for": staticmethod(address_for)})
+def _start_server(listener, folder, owner):
+    """Its streams are pipes, because Python would otherwise take those of its processes for seekable."""
+    command = [PYTHON, "-P", "-m", "tests.preloaded.server", str(listener), str(owner), COMMAND_LINE_ROOM]
+    pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
+    with Popen(command, cwd=folder, env=os.environ | SERVER_SETTINGS, pass_fds=[listener], **pipes):
+        pass  # The server moves to the background at once.
+
+
+def popen_through(address):
+    """Return a replacement for ``subprocess.Popen`` that uses the server at ``address``."""
+    return type("Popen", (ForkedProcess,), {"address": address})
 
 
 class ForkedProcess(Popen):
@@ -116,7 +94,7 @@ class ForkedProcess(Popen):
     def _fork(self, request, descriptors):
         self._reading = threading.Lock()
         self._monitor = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET)
-        self._monitor.connect(self.address_for(request.environment))
+        self._monitor.connect(self.address)
         socket.send_fds(self._monitor, [msgspec.json.encode(request)], descriptors)
         answer = self._monitor.recv(32)
         assert answer.startswith(b"pid "), f"the fork server could not start {request.command}"

@@ -1,7 +1,7 @@
 """Imports Gossamer and its libraries once, and forks a process for each Python command that it is sent.
 
 A monitor process stands in for the caller as the command's parent. It reports the pid and the exit code, and ends when
-the caller does. The server ends when its standard input is closed.
+the caller does. The server ends with the run of tests, whose workers share it.
 """
 
 import atexit
@@ -11,6 +11,7 @@ import gc
 import importlib.util
 import inspect
 import os
+import pkgutil
 import runpy
 import select
 import signal
@@ -18,31 +19,48 @@ import socket
 import subprocess
 import sys
 import threading
+import traceback
 import weakref
 from pathlib import Path
 
 import msgspec
+import pytest
 import typer
+from huggingface_hub import constants, hf_api
 
+from gossamer.training.models.definition.hub_kernels import disable_hub_kernels
+from tests.preloaded import shortcuts
 from tests.preloaded.client import REQUEST_BYTES_MAX, Request, monitor_title, popen_through, split_flags
 
-MODULES = (
-    "gossamer.cli.main",
-    "gossamer.cli.commands.launch",
-    "gossamer.node.daemon.node_daemon",
-    "gossamer.node.trainer.builtin",
-    "transformers.models.llama.modeling_llama",
-    "peft",
+PACKAGES = ("cli", "gossip", "loop", "node", "p2p", "training")
+LIBRARIES = (
+    "matplotlib.backends.backend_agg",
     "matplotlib.figure",
+    "opacus",
+    "peft",
+    "torch.distributed.fsdp",
+    "torch.distributed.run",
+    "transformers.models.auto.tokenization_auto",
+    "transformers.models.llama.modeling_llama",
+    "transformers.utils.chat_template_utils",
 )
+"""Those that Gossamer imports on first use."""
 SYS_PIDFD_OPEN = 434
 """Portable builds of Python lack ``os.pidfd_open``."""
 
 
+def own_modules():
+    for name in PACKAGES:
+        package = importlib.import_module(f"gossamer.{name}")
+        yield from (each.name for each in pkgutil.walk_packages(package.__path__, f"{package.__name__}."))
+
+
 def preload():
     gc.disable()
-    for module in MODULES:
-        importlib.import_module(module)
+    disable_hub_kernels()
+    for module in (*own_modules(), *LIBRARIES):
+        with contextlib.suppress(ImportError):  # Some are optional, only for Windows, or plain C libraries.
+            importlib.import_module(module)
     parser = typer.main.get_command(sys.modules["gossamer.cli.main"].app)
     parser.make_context("gossamer", ["version"])  # Parsing imports more on first use.
     inspect.stack()  # torchrun calls this, and the first call resolves the path of every module.
@@ -50,14 +68,22 @@ def preload():
         finalizer.atexit = False  # Otherwise every process would unregister torch's operators when it exits.
     gc.freeze()
     gc.enable()
+    gc.unfreeze = lambda: None  # A collection of the server's objects would copy all of their pages.
+    os.fsync = lambda _: None  # Tests kill processes, but never the machine.
 
 
-def serve(listener):
+def watch(pid):
+    """Return a descriptor that becomes readable when the process has ended."""
+    return ctypes.CDLL(None).syscall(SYS_PIDFD_OPEN, pid, 0)
+
+
+def serve(listener, owner_ended):
     """Return a caller's connection, in a new process for each."""
-    while sys.stdin not in select.select([listener, sys.stdin], [], [])[0]:
+    while owner_ended not in select.select([listener, owner_ended], [], [])[0]:
         connection, _ = listener.accept()
         if os.fork() == 0:
             listener.close()
+            os.close(owner_ended)
             return connection
         connection.close()
         reap_monitors()
@@ -73,7 +99,7 @@ def reap_monitors():
 
 def monitor(connection, pid):
     """The pid stays taken until the caller has read the exit code, so that a late signal hits no other process."""
-    exited = ctypes.CDLL(None).syscall(SYS_PIDFD_OPEN, pid, 0)
+    exited = watch(pid)
     with contextlib.suppress(ConnectionError):
         if connection not in select.select([connection, exited], [], [])[0]:
             end = os.waitid(os.P_PID, pid, os.WEXITED | os.WNOWAIT)
@@ -104,6 +130,11 @@ def show_as_parent(caller):
     os.getppid = lambda: caller if real_parent() == monitor_pid else real_parent()
 
 
+def read_hub_settings():
+    """huggingface_hub reads its environment variables when it is imported."""
+    hf_api.api.endpoint = importlib.reload(constants).ENDPOINT
+
+
 def take_over_surroundings(request, descriptors):
     *streams, namespace = descriptors
     enter_network(namespace)
@@ -114,6 +145,7 @@ def take_over_surroundings(request, descriptors):
     os.chdir(request.folder)
     os.environ.clear()
     os.environ.update(request.environment)
+    read_hub_settings()
     signal.signal(signal.SIGINT, signal.default_int_handler)
     show_command_line(request.command)
     show_as_parent(request.caller)
@@ -121,9 +153,11 @@ def take_over_surroundings(request, descriptors):
 
 def start_up(flags, program):
     """Do what the interpreter would do before it runs ``program``, which is ``-m`` or a file."""
-    sys.stdout.reconfigure(line_buffering="-u" in flags or "PYTHONUNBUFFERED" in os.environ)
+    sys.stdout.reconfigure(line_buffering=os.isatty(1) or "-u" in flags or "PYTHONUNBUFFERED" in os.environ)
     sys.dont_write_bytecode = bool(os.environ.get("PYTHONDONTWRITEBYTECODE"))
     sys.path[:0] = filter(None, os.environ.get("PYTHONPATH", "").split(os.pathsep))
+    if shortcuts.VARIABLE in os.environ:
+        shortcuts.take_shortcuts(pytest.MonkeyPatch())
     sys.modules.pop("sitecustomize", None)
     if importlib.util.find_spec("sitecustomize"):
         importlib.import_module("sitecustomize")
@@ -149,8 +183,12 @@ def run(command):
         run_program(program, arguments)
     except SystemExit as end:
         if isinstance(end.code, str):
-            raise
+            print(end.code, file=sys.stderr)
+            exit_quickly(1)
         exit_quickly(end.code or 0)
+    except Exception:
+        traceback.print_exc()
+        exit_quickly(1)
     exit_quickly(0)
 
 
@@ -164,12 +202,13 @@ def exit_quickly(code):
 
 
 def main():
-    listener = socket.socket(fileno=int(sys.argv[1]))
-    address = listener.getsockname()
+    listener, owner_ended = socket.socket(fileno=int(sys.argv[1])), watch(int(sys.argv[2]))
+    if os.fork():
+        os._exit(0)
     # This comes first, because torchrun imports the class by name.
-    subprocess.Popen = popen_through(lambda environment: address)
+    subprocess.Popen = popen_through(listener.getsockname())
     preload()
-    with serve(listener) as connection:
+    with serve(listener, owner_ended) as connection:
         message, descriptors, _, _ = socket.recv_fds(connection, REQUEST_BYTES_MAX, 4)
         request = msgspec.json.decode(message, type=Request)
         show_command_line([monitor_title(request.caller)])

@@ -32,4 +32,4 @@ async def write_spec(founder: SingleNode, file: Path, data: Path) -> None:
     text = file.read_text()
     for key, value in TINY.items():
         text = re.sub(rf"(?m)^{key} = \d+$", f"{key} = {value}", text)
-    file.write_text(text + "\n[exchange]\nevery_steps = 20\n")
+    file.write_text(text + "\n[exchange]\nevery_steps = 10\n")

@@ -3,8 +3,10 @@
 import json
 from pathlib import Path
 
+import pytest
 import trio
 
+from gossamer.cli.main import main
 from tests.process.single_node import SingleNode
 from tests.process.swarm import WAIT_S_MAX, gossamer
 
@@ -32,6 +34,13 @@ def output(*arguments):
     assert done.returncode == 0, done.stderr
     assert "warning" not in done.stderr
     return json.loads(done.stdout)
+
+
+def plan_streamed(*arguments):
+    """Run ``train new`` as if every data set on the hub were too large to download."""
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr("gossamer.training.data.shards.documents.READ_WHOLE_BYTES_MAX", 1000)
+        assert main(["train", "new", *arguments]) == 0
 
 
 def write_chats(file, numbers):

@@ -30,12 +30,12 @@ model.context = 32
 data.held_out_bytes = 4096
 train.steps = {ENDLESS}
 train.batch = 2
-exchange.every_steps = 20
+exchange.every_steps = 10
 merge.wait_s_max = 10
 """
 SPEC = _TINY_RUN + f"recipe = {RECIPE}\n"
-"""The defaults of ``train new``. Members merge about once a second, and a node alone every ten seconds."""
-ON_REQUEST = SPEC.replace("every_steps = 20", "every_steps = 100_000")
+"""The defaults of ``train new``. Members merge about once a second, and a node alone every two seconds."""
+ON_REQUEST = SPEC.replace("every_steps = 10", "every_steps = 100_000")
 """No merge comes due during a test."""
 FOR_STRANGERS = SPEC + 'merge.replicas = 2\nmerge.newcomers = "earned"\n'
 """It may be started with ``--public``."""

@@ -20,7 +20,7 @@ from gossamer.node.home.folder import Home
 from tests.process.daemon.lifecycle import home_with_key, running, status_when
 from tests.process.swarm import SPEC, gossamer
 
-pytestmark = [pytest.mark.system, pytest.mark.usefixtures("preloaded")]
+pytestmark = pytest.mark.system
 
 DAY_S = 86_400.0
 WHOLE = "-m", "gossamer"

@@ -23,7 +23,6 @@ from tests.training import private_runs
 
 pytestmark = [
     pytest.mark.system,
-    pytest.mark.usefixtures("preloaded"),
     pytest.mark.skipif(sys.platform != "linux", reason="it forks"),
 ]
 

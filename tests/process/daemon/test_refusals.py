@@ -12,7 +12,7 @@ from gossamer.node.home.creation import prepare_home
 from gossamer.node.home.folder import Home
 from tests.process.swarm import SPEC, gossamer, small_swarm, until
 
-pytestmark = [pytest.mark.system, pytest.mark.usefixtures("preloaded")]
+pytestmark = pytest.mark.system
 
 
 @pytest.fixture

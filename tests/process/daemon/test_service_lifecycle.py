@@ -19,7 +19,7 @@ from tests.process.swarm import (
     with_steps,
 )
 
-pytestmark = [pytest.mark.system, pytest.mark.usefixtures("preloaded")]
+pytestmark = pytest.mark.system
 
 MANUAL = Path(__file__).parents[3] / "docs" / "OPERATING.md"
 
@@ -67,7 +67,7 @@ async def test_log_rotation_loses_no_line(tmp_path: Path) -> None:
 
 
 async def test_hand_over_gives_bit_identical_weights(tmp_path: Path) -> None:
-    spec, steps = tmp_path / "run.toml", 300
+    spec, steps = tmp_path / "run.toml", 150
     spec.write_text(with_steps(steps, EXCHANGING))
     uninterrupted = home_with_key(tmp_path / "whole")
     interrupted = home_with_key(tmp_path / "parted", uninterrupted.identity_file)

@@ -49,7 +49,7 @@ def parquet_file(number: int) -> bytes:
 
 def write_spec(file: Path) -> None:
     text = with_steps(FILES * ROWS // 8, SPEC.replace("batch = 2", "batch = 8")).replace(
-        "every_steps = 20", "every_steps = 500"
+        "every_steps = 10", "every_steps = 500"
     )
     to_share = DataToShare.of(Path("acme/boxes"))
     location = locate(to_share.path, may_shard=True)

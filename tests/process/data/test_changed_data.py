@@ -6,7 +6,7 @@ import trio
 from tests.process.single_node import SingleNode
 from tests.process.swarm import SPEC, gossamer, until
 
-pytestmark = [pytest.mark.system, pytest.mark.usefixtures("preloaded")]
+pytestmark = pytest.mark.system
 
 
 async def test_data_grows_during_a_pause(tmp_path):

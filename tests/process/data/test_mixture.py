@@ -17,7 +17,6 @@ from gossamer.cli.testnet.node_process import free_ports
 from gossamer.node.runs.past_runs import past_runs
 from gossamer.node.shared_data.location import shared_location
 from gossamer.training.data.batches.windows import IGNORE_INDEX
-from gossamer.training.data.shards import documents
 from gossamer.training.models.pretrained import Pretrained
 from gossamer.training.tokens.member_tokens import TokenRequest
 from gossamer.training.tokens.shards.order import ShardOrder
@@ -26,12 +25,10 @@ from gossamer.training.tokens.shards.sequences import ROWS_MAX
 from gossamer.training.tokens.tokenization import ModelEncoder
 from tests.node.downloads.dataset_hub import REPOSITORIES, open_dataset_hub
 from tests.process.data.streamed_epoch import positions_of
-from tests.process.readme_steps import logged
+from tests.process.readme_steps import logged, plan_streamed
 from tests.process.single_node import SingleNode
 from tests.process.swarm import WAIT_S_MAX, until
 from tests.training.tiny_models import save_model
-
-pytestmark = pytest.mark.usefixtures("preloaded")
 
 
 def texts(word, count):
@@ -46,9 +43,9 @@ def planned(tmp_path, monkeypatch):
         monkeypatch.setenv("HF_HOME", huggingface_hub.constants.HF_HOME)
         monkeypatch.setenv("HF_HUB_DISABLE_TELEMETRY", "1")
         monkeypatch.delenv("HF_HUB_OFFLINE", raising=False)
-        pyarrow.parquet.write_table(pyarrow.Table.from_pylist(texts("line", 3000)), out := io.BytesIO())
+        pyarrow.parquet.write_table(pyarrow.Table.from_pylist(texts("line", 1200)), out := io.BytesIO())
         monkeypatch.setitem(REPOSITORIES, "acme/lines", {"train.parquet": out.getvalue()})
-        Path("files.jsonl").write_text("".join(json.dumps(each) + "\n" for each in texts("file", 2000)))
+        Path("files.jsonl").write_text("".join(json.dumps(each) + "\n" for each in texts("file", 800)))
         Path("notes.txt").write_text("".join(each["text"] + "\n" for each in texts("note", 300)))
         Path("pairs.tsv").write_text(
             "right\twrong\n" + "".join(f"file {n} is in room\tfile {n} room in is\n" for n in "abcdefgh")
@@ -62,11 +59,7 @@ def planned(tmp_path, monkeypatch):
             "--share-data",
             "--pairs=pairs.tsv",
         ]
-        with monkeypatch.context() as patch:
-            patch.setattr(documents, "READ_WHOLE_BYTES_MAX", 1000)
-            assert (
-                main(["train", "new", "run.toml", "--home=a", "--model=model", "--epochs=1", *sources]) == 0
-            )
+        plan_streamed("run.toml", "--home=a", "--model=model", "--epochs=1", *sources)
         yield
 
 

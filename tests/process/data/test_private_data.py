@@ -17,8 +17,6 @@ from tests.node.shared_data.written import write_records
 from tests.process.single_node import SingleNode
 from tests.process.swarm import SPEC, gossamer, until
 
-pytestmark = pytest.mark.usefixtures("preloaded")
-
 SECRET = "the launch code is"
 
 

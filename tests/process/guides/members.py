@@ -1,6 +1,7 @@
 """The programs of test_trainers.py. They are forked from one process that has imported this module and TRL."""
 
 import contextlib
+import gc
 import io
 import os
 import runpy
@@ -22,14 +23,12 @@ from gossamer.cli.main import main
 from gossamer.node.trainer.endpoint import REPORT_S
 from gossamer.node.trainer.program_handle import STALLED_S
 from tests.callbacks import tiny_chat
+from tests.loop.watching import WAIT_S
 from tests.preloaded.client import popen_through
-
-WAIT_S = 120
-STEPS = 20
 
 
 def run(program, folder, settings, joined, server, *arguments):
-    """Run a program whose callback waits at the barrier ``joined``, so that both members start at step 0.
+    """Run the function named ``program``. Its callback waits at the barrier ``joined``, so that both start at step 0.
 
     Without a barrier, the members start when they are ready.
     A node comes from the fork server at the address ``server``, if there is one.
@@ -43,10 +42,11 @@ def run(program, folder, settings, joined, server, *arguments):
     if joined is not None:
         gossamer.transformers.SwarmCallback = Together
     if server:
-        subprocess.Popen = popen_through(lambda environment: server)
+        subprocess.Popen = popen_through(server)
     os.chdir(folder)
     os.environ.update({f"GOSSAMER_{name}": value for name, value in settings.items()})
-    program(*arguments)
+    gc.freeze()  # A Trainer collects garbage several times.
+    globals()[program](*arguments)
 
 
 def example(where, path, *options):
@@ -86,7 +86,7 @@ class Constant(torch.nn.Module):
         return {"loss": (self.weight - labels).square().mean()}
 
 
-def trainer(where, stops_early, has_stopped):
+def trainer(where, steps, stops_early, has_stopped):
     """Approach a constant. One member takes the first evaluation for the best, and the other goes on without it."""
 
     class InTurn(TrainerCallback):
@@ -98,7 +98,7 @@ def trainer(where, stops_early, has_stopped):
     data = [{"labels": torch.rand(8) + 10} for _ in range(8)]
     arguments = TrainingArguments(
         "out",
-        max_steps=STEPS,
+        max_steps=steps,
         learning_rate=0.1,
         eval_strategy="steps",
         eval_steps=2,
@@ -151,6 +151,11 @@ class Following(TrainerCallback):
 
     def on_step_begin(self, *_, **__):
         self._course.begin_step()
+
+
+def epochs(where, library, *roles):
+    programs = {"trainer": epochs_of_trainer, "lightning": epochs_of_lightning, "trl": epochs_of_trl}
+    programs[library](where, Course(*roles))
 
 
 def epochs_of_trainer(where, course):

@@ -12,7 +12,7 @@ from tests.process.readme_steps import logged, member, output, write_chats
 from tests.process.swarm import WAIT_S_MAX, gossamer
 from tests.training.tiny_models import CHATML, edit_json, save_model
 
-pytestmark = [pytest.mark.system, pytest.mark.timeout(900), pytest.mark.usefixtures("preloaded")]
+pytestmark = [pytest.mark.system, pytest.mark.timeout(900)]
 
 LOCAL = ("--listen", "/ip4/127.0.0.1/tcp/0", "--device", "cpu")
 TABS = 7

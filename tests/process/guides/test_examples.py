@@ -1,5 +1,6 @@
 """Runs each program in examples/ with a real node."""
 
+import gc
 import os
 import re
 import runpy
@@ -15,7 +16,6 @@ from gossamer.node.home.folder import Home
 pytestmark = [
     pytest.mark.system,
     pytest.mark.filterwarnings("ignore::UserWarning:lightning", "ignore::FutureWarning:lightning"),
-    pytest.mark.usefixtures("preloaded"),
 ]
 
 EXAMPLES = Path(__file__).parents[3] / "examples"
@@ -30,6 +30,7 @@ def home(tmp_path, monkeypatch):
         monkeypatch.setenv(name, "0")
     monkeypatch.setattr(sys, "argv", ["example"])
     monkeypatch.chdir(tmp_path)
+    gc.freeze()  # A Trainer collects garbage several times.
     yield
     assert Home.locate(None, os.environ).lock_holder() is None
 

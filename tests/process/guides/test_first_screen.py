@@ -24,7 +24,7 @@ COMMAND_ROWS, STATUS_ROWS = 2, 1
 
 
 class Screen:
-    def __init__(self, stack, home, *arguments):
+    def __init__(self, stack, home, *arguments, **options):
         self._output = b""
         self._ours, theirs = pty.openpty()
         stack.callback(os.close, self._ours)
@@ -43,7 +43,7 @@ class Screen:
         # Suggested commands have their whole path unless they are on PATH.
         environment["PATH"] = os.pathsep.join([os.path.dirname(command[0]), environment["PATH"]])
         self._process = stack.enter_context(
-            subprocess.Popen(command, env=environment, preexec_fn=lambda: os.login_tty(theirs))
+            subprocess.Popen(command, env=environment, stdin=theirs, stdout=theirs, stderr=theirs, **options)
         )
         stack.callback(self._process.kill)
         os.close(theirs)
@@ -76,9 +76,9 @@ async def test_run_and_join_fit_on_one_screen(tmp_path, monkeypatch):
     edit_json(tmp_path / "model" / "config.json", max_position_embeddings=1024)
     assert main(["data", "sample", "chats.jsonl"]) == 0
     with contextlib.ExitStack() as stack:
-        ada = Screen(
-            stack, "ada", "run", "--model=model", "--data=chats.jsonl", "--wait-for=2", "--steps=100000"
-        )
+        job = "--model=model", "--data=chats.jsonl", "--wait-for=2", "--steps=100000"
+        # This node and its trainer are not forked, so the screen has whatever their imports print.
+        ada = Screen(stack, "ada", "run", *job, preexec_fn=lambda: os.login_tty(0))
         ((*_, label, invite),) = await shown_up_to("gossamer:join", ada)
         assert label.startswith("invite ")
         assert "gossamer join - --data PATH" in label

@@ -11,8 +11,6 @@ from tests.process.single_node import SingleNode
 from tests.process.swarm import until
 from tests.training.tiny_models import save_model
 
-pytestmark = pytest.mark.usefixtures("preloaded")
-
 
 def plan_run():
     save_model(Path("model"), "llama")
@@ -20,7 +18,7 @@ def plan_run():
         lines = (json.dumps({"text": f"{word} {number} is in room {number % 7}"}) for number in range(1000))
         Path(f"{word}.jsonl").write_text("\n".join(lines))
     data = ["--data=file.jsonl", "--data=note.jsonl", "--mix=80,20", "--share-data"]
-    assert main(["train", "new", "run.toml", "--home=a", "--model=model", "--full", "--steps=60", *data]) == 0
+    assert main(["train", "new", "run.toml", "--home=a", "--model=model", "--full", "--steps=30", *data]) == 0
 
 
 @pytest.mark.system

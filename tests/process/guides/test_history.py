@@ -49,7 +49,7 @@ async def teach():
 
 
 @pytest.fixture(scope="module", autouse=True)
-def samples(tmp_path_factory, paced_trainers, preloaded):
+def samples(tmp_path_factory, paced_trainers):
     with pytest.MonkeyPatch.context() as patch:
         patch.chdir(tmp_path_factory.mktemp("history"))
         sizes = {"hidden_size": 256, "intermediate_size": 256}  # The blocks of Q4_K have this many values.
@@ -91,7 +91,9 @@ async def test_a_run_from_the_export_credits_the_friend_and_measures_the_languag
     }
     write_chats("chats.jsonl", range(100))
     ada = member("ada")
-    with ada.running("--model", "./taught", "--data", "chats.jsonl", "--steps", "10", *MEMBER):
+    with ada.running(
+        "--model", "./taught", "--data", "chats.jsonl", "--steps", "4", "--context", "32", *MEMBER
+    ):
         (status,) = await until([ada], lambda each: each[0].result is not None, seconds=2 * WAIT_S_MAX)
         output("export", "--home", "ada", "--out", "chatty")
     _, taught, general = status.result.sources

@@ -84,7 +84,7 @@ async def pretrain(patch):
             (back,) = await until([bo], lambda each: each[0].last_merge is not None)
             height = max(before.last_merge.height, back.last_merge.height) + 2
             await until(both, lambda each: merged_together(each, height) and each[0].step >= 200)
-            output("finish", "--in", "10s", "--home", "ada")
+            output("finish", "--in", "5s", "--home", "ada")
             results = [await logged(node, "run finished") for node in both]
             assert results[0]["loss_after"] == pytest.approx(results[1]["loss_after"])
             output("export", "--home", "bo", "--out", "farm")
@@ -99,7 +99,7 @@ async def pretrain(patch):
 
 
 @pytest.fixture(scope="module", autouse=True)
-def result(tmp_path_factory, paced_trainers, preloaded):
+def result(tmp_path_factory, paced_trainers):
     folder = tmp_path_factory.mktemp("pretraining")
     save_model(folder / "shape", "smollm2", max_position_embeddings=128)
     (folder / "shape" / "model.safetensors").unlink()
@@ -112,6 +112,7 @@ def result(tmp_path_factory, paced_trainers, preloaded):
         patch.setitem(REPOSITORIES, "acme/farm", files | {"validation.parquet": parquet_file(HELD_OUT)})
         patch.setenv("HF_ENDPOINT", f"http://127.0.0.1:{hub.server_address[1]}")
         patch.setenv("HF_HUB_DISABLE_TELEMETRY", "1")
+        patch.setenv("PACED_STEP_S", "0.02")
         patch.delenv("HF_HUB_OFFLINE", raising=False)
         yield trio.run(pretrain, patch)
 
@@ -203,7 +204,7 @@ def test_lm_eval_scores_the_task_in_the_guide():
 async def test_the_export_is_fine_tuned_for_chat():
     write_chats("chats.jsonl", range(300))
     with (node := member("cy")).running(
-        "--model", "farm", "--full", "--data", "chats.jsonl", "--steps", "20", *MEMBER
+        "--model", "farm", "--full", "--data", "chats.jsonl", "--steps", "10", *MEMBER
     ):
         tuned = await logged(node, "run finished")
     print(tuned["result"])

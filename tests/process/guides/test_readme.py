@@ -17,8 +17,6 @@ from tests.process.single_node import SingleNode
 from tests.process.swarm import WAIT_S_MAX, until
 from tests.training.tiny_models import CHATML, save_model
 
-pytestmark = pytest.mark.usefixtures("preloaded")
-
 STEPS = 40
 
 

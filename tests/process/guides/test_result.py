@@ -20,8 +20,6 @@ from tests.process.single_node import SingleNode, running
 from tests.process.swarm import WAIT_S_MAX, gossamer
 from tests.training.tiny_models import CHATML, edit_json, save_model
 
-pytestmark = pytest.mark.usefixtures("preloaded")
-
 QUESTION = "file 7"
 HELD_OUT = Path("chats/validation.jsonl")
 SPEC = f"""

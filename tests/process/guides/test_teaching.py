@@ -13,10 +13,9 @@ import torch
 import transformers
 import trio
 
-from gossamer.training.data.shards.documents import READ_WHOLE_BYTES_MAX
 from gossamer.training.spec.run_spec import load_run_spec
 from tests.node.downloads.dataset_hub import REPOSITORIES, open_dataset_hub
-from tests.process.readme_steps import logged, member, output, write_chats
+from tests.process.readme_steps import logged, member, output, plan_streamed, write_chats
 from tests.process.swarm import WAIT_S_MAX, merged_together, until
 from tests.training.tiny_models import CHATML, save_model
 
@@ -41,9 +40,7 @@ def json_lines(documents):
 def write_spec(file):
     """Plan a run that lasts until it is finished, and give it small steps and a large model's merges."""
     data = ("--data", "acme/welsh", "--share-data", "--steps", "100000")
-    output(
-        "train", "new", file, "--model", "base", "--lora", "--learning-rate", "0.003", *data, "--home", "ada"
-    )
+    plan_streamed(str(file), "--model", "base", "--lora", "--learning-rate", "0.003", *data, "--home", "ada")
     spec = tomllib.loads(file.read_text())
     spec["train"]["batch"] = 1
     spec["outer"] = {"wire": "sign", "shards": 4}
@@ -54,7 +51,6 @@ def write_spec(file):
 async def teach():
     """Return the result at a member that joined with only the invite, and was killed once."""
     both = ada, bo = member("ada"), member("bo")
-    write_spec(Path("welsh.toml"))
     with ada.running("--run", "welsh.toml", "--base", "base", *MEMBER, "--wait-for", "2"):
         await until([ada], lambda _: True, seconds=2 * WAIT_S_MAX)
         with bo.running(output("invite", "--home", "ada")["invite"], *MEMBER, verb="join"):
@@ -70,11 +66,11 @@ async def teach():
 
 
 @pytest.fixture(scope="module", autouse=True)
-def result(tmp_path_factory, paced_trainers, preloaded):
+def result(tmp_path_factory, paced_trainers):
     folder = tmp_path_factory.mktemp("teaching")
     save_model(folder / "base", "llama", chat=CHATML)
     files = {
-        "train.jsonl": json_lines(texts(READ_WHOLE_BYTES_MAX // 400, 100, seed=1)),
+        "train.jsonl": json_lines(texts(2000, 100, seed=1)),
         "validation.jsonl": json_lines(HELD_OUT),
     }
     with pytest.MonkeyPatch.context() as patch, open_dataset_hub(folder, patch) as hub:
@@ -83,6 +79,7 @@ def result(tmp_path_factory, paced_trainers, preloaded):
         patch.setenv("HF_HOME", str(folder / "hf"))
         patch.setenv("HF_HUB_DISABLE_TELEMETRY", "1")
         patch.delenv("HF_HUB_OFFLINE", raising=False)
+        write_spec(Path("welsh.toml"))
         yield trio.run(teach)
 
 

@@ -4,9 +4,9 @@ import contextlib
 import json
 import multiprocessing
 import os
+import pkgutil
 import re
 import signal
-import sys
 import time
 from pathlib import Path
 
@@ -19,25 +19,29 @@ from gossamer.common.errors import GossamerError
 from gossamer.node.daemon.control.socket import NoDaemon, call
 from gossamer.node.home.folder import Home
 from tests.callbacks import tiny_chat
-from tests.process.guides import members
+from tests.loop.watching import WAIT_S
 
 pytestmark = pytest.mark.system
 
+MEMBERS = "tests.process.guides.members"
+"""It is not imported here, because every worker that collects this file would import TRL."""
+STEPS = 20
 EXAMPLES = Path(__file__).parents[3] / "examples"
 LOOPBACK = {"LISTEN": "/ip4/127.0.0.1/tcp/0", "LAN": "false", "UPNP": "false", "DASHBOARD_PORT": "0"}
 
 
-@pytest.fixture(scope="module")
-def server(fork_servers):
-    """These nodes load no model, so they can share the server of other modules."""
-    return fork_servers.address_for(dict(os.environ)) if sys.platform == "linux" else None
+class RunMember:
+    """Becomes the function ``run`` of ``MEMBERS`` when it is unpickled."""
+
+    def __reduce__(self):
+        return pkgutil.resolve_name, (f"{MEMBERS}:run",)
 
 
 @pytest.fixture(scope="module")
-def forking(server, tmp_path_factory):
+def forking(tmp_path_factory):
     """Importing TRL takes longer than a program runs, so it is done once for all of them."""
     context = multiprocessing.get_context("forkserver")
-    context.set_forkserver_preload([members.__name__])
+    context.set_forkserver_preload([MEMBERS])
     with pytest.MonkeyPatch.context() as patch:
         patch.setenv("HF_HUB_OFFLINE", "1")
         patch.setenv("HF_HOME", str(tmp_path_factory.mktemp("hub")))
@@ -47,7 +51,7 @@ def forking(server, tmp_path_factory):
 
 
 @pytest.fixture
-def run_pair(forking, server, tmp_path):
+def run_pair(forking, fork_server, tmp_path):
     """Run a program as the founder and as its friend, each with its own arguments, and return their folders."""
     folders, programs = [tmp_path / "ada", tmp_path / "bo"], []
     joined = forking.Barrier(2)
@@ -55,9 +59,8 @@ def run_pair(forking, server, tmp_path):
     def start(program, folder, barrier, *arguments):
         folder.mkdir()
         settings = LOOPBACK | {"HOME": str(folder / "home"), "WAIT_FOR": "2" if barrier else "1"}
-        programs.append(
-            forking.Process(target=members.run, args=(program, folder, settings, barrier, server, *arguments))
-        )
+        given = program, folder, settings, barrier, fork_server, *arguments
+        programs.append(forking.Process(target=RunMember(), args=given))
         programs[-1].start()
 
     def invite():
@@ -70,7 +73,7 @@ def run_pair(forking, server, tmp_path):
     def run_pair(program, founder, friend, *, late_until=None):
         barrier = None if late_until else joined
         start(program, folders[0], barrier, "run", *founder)
-        assert late_until is None or late_until.wait(members.WAIT_S)
+        assert late_until is None or late_until.wait(WAIT_S)
         start(program, folders[1], barrier, invite(), *friend)
         while None in (codes := [each.exitcode for each in programs]) and not any(codes):
             time.sleep(0.1)
@@ -94,7 +97,7 @@ def run_example(run_pair, folder, name, rows, *options):
     (data / "train.jsonl").write_text("\n".join(map(json.dumps, rows)))
     arguments = [str(EXAMPLES / name), "--model", tiny_chat.save_model(folder / "model"), "--data", str(data)]
     arguments += ["--max_steps=4", "--learning_rate=0.01", "--gradient_accumulation_steps=1", *options]
-    folders = run_pair(members.example, arguments, [*arguments, "--seed=1"])
+    folders = run_pair("example", arguments, [*arguments, "--seed=1"])
     first, second = (load_file(each / "out" / "adapter_model.safetensors") for each in folders)
     torch.testing.assert_close(first, second, rtol=0, atol=0)
     assert any(values.any() for key, values in first.items() if "lora_B" in key)
@@ -120,8 +123,8 @@ def test_dpo_example_keeps_its_reference_model(run_pair, tmp_path):
 
 def test_member_that_stops_early_and_loads_its_best_checkpoint_changes_only_its_own_model(forking, run_pair):
     has_stopped = forking.Event()
-    stopped, other = run_pair(members.trainer, [True, has_stopped], [False, has_stopped])
-    assert (state(stopped)["global_step"], state(other)["global_step"]) == (4, members.STEPS)
+    stopped, other = run_pair("trainer", [STEPS, True, has_stopped], [STEPS, False, has_stopped])
+    assert (state(stopped)["global_step"], state(other)["global_step"]) == (4, STEPS)
 
     def weight(folder, checkpoint=""):
         return load_file(folder / "out" / checkpoint / "model.safetensors")["weight"]
@@ -134,13 +137,11 @@ def test_member_that_stops_early_and_loads_its_best_checkpoint_changes_only_its_
         torch.testing.assert_close(load_file(folder / "run.safetensors")["weight"], weight(other))
 
 
-@pytest.mark.parametrize(
-    "program", [members.epochs_of_trainer, members.epochs_of_lightning, members.epochs_of_trl]
-)
-def test_late_member_with_little_data_trains_for_the_rest_of_the_run(forking, run_pair, program):
+@pytest.mark.parametrize("library", ["trainer", "lightning", "trl"])
+def test_late_member_with_little_data_trains_for_the_rest_of_the_run(forking, run_pair, library):
     is_validating, has_joined = forking.Event(), forking.Event()
-    courses = [[members.Course(is_founder, is_validating, has_joined)] for is_founder in (True, False)]
-    folders = run_pair(program, *courses, late_until=is_validating)
+    courses = [[library, is_founder, is_validating, has_joined] for is_founder in (True, False)]
+    folders = run_pair("epochs", *courses, late_until=is_validating)
     founder, late = (load_file(each / "result.safetensors") for each in folders)
     assert founder["steps"] == 240
     assert 10 <= late["steps"] <= 12

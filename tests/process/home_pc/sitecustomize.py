@@ -10,7 +10,7 @@ from pathlib import Path
 from types import SimpleNamespace
 
 FOLDER = Path(os.environ["HOME_PC"])
-STEP_S = 0.05
+STEP_S = 0.1
 
 
 def samples(device, since_us):

@@ -36,6 +36,7 @@ def spec_of(width: int) -> str:
         model = {{ layers = 3, width = {width}, context = 8 }}
         data.held_out_bytes = 4096
         optimizer.kind = "adamw"
+        exchange.every_steps = 10
         train = {{ steps = {ENDLESS}, batch = 1 }}
     """
 

@@ -8,15 +8,14 @@ import pytest
 from tests.process.network.bad_pair import merge_twice
 from tests.process.swarm import WAIT_S_MAX
 
-pytestmark = pytest.mark.usefixtures("preloaded")
-
-WIDTH = 336
-"""A merge then takes 1.1 MB."""
+WIDTH = 224
+"""A merge then takes 0.5 MB."""
 
 
 @pytest.mark.system
 @pytest.mark.skipif(shutil.which("nft") is None, reason="nftables is not installed")
-async def test_all_members_contribute_despite_a_blocked_pair(tmp_path: Path) -> None:
+async def test_all_members_contribute_despite_a_blocked_pair(tmp_path: Path, monkeypatch) -> None:
+    monkeypatch.setenv("PACED_STEP_S", "0.5")
     _, (hub, *pair) = await merge_twice(tmp_path, width=WIDTH, seconds=WAIT_S_MAX)
     for status in pair:
         assert not status.relays, "a reservation at a relay would give the pair a path"

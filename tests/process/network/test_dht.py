@@ -9,8 +9,6 @@ from gossamer.training.spec.run_spec import load_run_spec, run_id
 from tests.process.single_node import SingleNode, running
 from tests.process.swarm import until, with_steps
 
-pytestmark = pytest.mark.usefixtures("preloaded")
-
 
 @pytest.mark.system
 async def test_a_run_is_joined_by_its_id_through_a_node_of_another_run(tmp_path: Path) -> None:

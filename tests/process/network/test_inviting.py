@@ -16,7 +16,7 @@ from tests.process.internet import Place, internet_hosts
 from tests.process.single_node import SingleNode
 from tests.process.swarm import SPEC, merged_together, until
 
-pytestmark = [pytest.mark.system, pytest.mark.usefixtures("preloaded")]
+pytestmark = pytest.mark.system
 
 LAN = "/ip4/192.168.1.2/tcp/4100"
 RENDEZVOUS = ("--bootstrap-only",)

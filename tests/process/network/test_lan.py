@@ -9,13 +9,12 @@ from typing import Any
 import pytest
 import trio
 
-from gossamer.node.daemon.network.lan import CANDIDATE_PAUSE_S, INTERFACES_POLL_S
+from gossamer.node.daemon.network.lan import CANDIDATE_PAUSE_S
 from gossamer.training.spec.run_spec import load_run_spec, run_id
+from tests.preloaded.shortcuts import shorten
 from tests.process.network.namespaces import ip, local_network
 from tests.process.single_node import SingleNode, running
 from tests.process.swarm import SPEC, merged_together, until, with_steps
-
-pytestmark = pytest.mark.usefixtures("preloaded")
 
 SEARCH_S = 8.0
 FIRST_QUERIES_S = 16.0
@@ -77,28 +76,28 @@ def test_invalid_name_does_not_end_the_search(tmp_path: Path) -> None:
 
 
 @pytest.mark.system
-def test_discovery_works_on_one_host_and_after_a_network_appears(tmp_path: Path) -> None:
+async def test_discovery_works_on_one_host_and_after_a_network_appears(tmp_path: Path, monkeypatch) -> None:
     """The third host starts without a network, like a laptop that is on its way home."""
-    with local_network(2) as (left, right), contextlib.ExitStack() as stack:
+    shorten(monkeypatch, {"node.daemon.network.lan.INTERFACES_POLL_S": 1.0})
+    logs = [tmp_path / name for name in ("one.log", "other.log", "late.log")]
+    with local_network(2) as (left, right), contextlib.ExitStack() as stack, trio.fail_after(200):
         ip("-n", right, "addr", "flush", "dev", "eth0")
-        logs = [tmp_path / name for name in ("one.log", "other.log", "late.log")]
-        searches = [
-            stack.enter_context(
-                running([str(SEARCH), str(3 * INTERFACES_POLL_S)], log_file, namespace=namespace)
-            )
-            for log_file, namespace in zip(logs, (left, left, right), strict=True)
-        ]
-        time.sleep(INTERFACES_POLL_S)
+        for log_file, namespace in zip(logs, (left, left, right), strict=True):
+            stack.enter_context(running(["-u", str(SEARCH), "300"], log_file, namespace=namespace))
+        while "discovery is unavailable" not in logs[2].read_text():
+            await trio.sleep(0.2)
         ip("-n", right, "addr", "add", "10.77.0.2/24", "dev", "eth0")
-        assert [search.wait(90) for search in searches] == [0, 0, 0]
-    assert "discovery is unavailable" in logs[2].read_text()
+        while any(len(candidates(each)) < 2 for each in logs):
+            await trio.sleep(0.2)
+        await trio.sleep(2 * CANDIDATE_PAUSE_S)  # Any further candidate would follow.
     for log_file, others in zip(logs, ([1, 2], [1, 2], [1, 1]), strict=True):
         found = sorted(record["addresses"][0] for record in candidates(log_file))
         assert found == [f"/ip4/10.77.0.{number}/tcp/4100" for number in others]
 
 
 @pytest.mark.system
-async def test_hosts_that_missed_all_announcements_find_each_other(tmp_path: Path) -> None:
+async def test_hosts_that_missed_all_announcements_find_each_other(tmp_path: Path, monkeypatch) -> None:
+    shorten(monkeypatch, {"node.daemon.network.lan.BROWSE_S": FIRST_QUERIES_S + 2})
     logs = [tmp_path / "left.log", tmp_path / "right.log"]
     with local_network(2) as (left, right), contextlib.ExitStack() as stack:
         ip("-n", right, "link", "set", "eth0", "down")  # It keeps its address.

@@ -5,30 +5,29 @@ Run with ``-s`` to see the figures. Needs root and iproute2.
 
 from pathlib import Path
 
-import psutil
 import pytest
 import trio
 from safetensors.torch import load_file
 from torch.testing import assert_close
 
 from gossamer.common.formatting import format_bytes
-from gossamer.gossip.merge.rounds.adopter import UPDATES_RETAINED_MAX
 from gossamer.node.daemon.control.socket import MergeNow, ask
 from gossamer.node.runs.past_runs import past_runs
 from gossamer.training.codecs.registry import UPDATE_CODECS
 from gossamer.training.outer.partitions import PARTITIONS_MAX
 from gossamer.training.outer.state import state_bytes
+from tests.preloaded.shortcuts import shorten
 from tests.process.network.namespaces import ip, local_network
 from tests.process.readme_steps import logged, output
 from tests.process.single_node import SingleNode
 from tests.process.swarm import WAIT_S_MAX, merged_together, report_same_merge, until
 from tests.training.publish.gguf_models import save_model
 
-pytestmark = [pytest.mark.system, pytest.mark.usefixtures("preloaded")]
+pytestmark = pytest.mark.system
 
-AGE = UPDATES_RETAINED_MAX
-"""In a younger run of a small model, the friend would replay all updates instead of downloading the state."""
-BITS_PER_S_MAX = 2_000_000
+AGE = 20
+"""Members retain this many updates. In a younger run, the friend would replay them instead of downloading the state."""
+BITS_PER_S_MAX = 4_000_000
 DOWNLOAD_STEPS = 100
 """On any machine, the download lasts at least this many of the founder's steps. A merge is due after ten."""
 RUN = ("--model", "shape", "--from-scratch", "--data", "days.txt", "--share-data", "--private")
@@ -40,7 +39,8 @@ MEMBER = ("--device", "cpu", "--threads", "1")
 def spaces(tmp_path, monkeypatch):
     """Most of the model's million parameters are embeddings, and its context is short, so that steps are cheap."""
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setenv("PACED_STEP_S", "0.25")
+    shorten(monkeypatch, {"gossip.merge.rounds.adopter.UPDATES_RETAINED_MAX": AGE})
+    monkeypatch.setenv("PACED_STEP_S", "0.15")
     save_model(Path("shape"), "smollm2", vocab_size=16_384, num_hidden_layers=1, max_position_embeddings=8)
     Path("shape/model.safetensors").unlink()
     Path("days.txt").write_text("".join(f"On day {day}, the cow says moo.\n" for day in range(400)))
@@ -82,16 +82,11 @@ def is_past_half(status):
     )
 
 
-def resident_bytes(node):
-    process = psutil.Process(node.process.pid)
-    return [each.memory_info().rss for each in (process, *process.children())]
-
-
-async def test_a_late_friend_resumes_its_download_and_contributes(spaces, request):
+async def test_a_late_friend_resumes_its_download_and_contributes(spaces):
     both = ada, bo = member("ada", spaces[0]), member("bo", spaces[1])
     with ada.running(*RUN, *LENGTH, *MEMBER):
         await status_when(ada, height)
-        for _ in range(AGE):  # By itself, a lone member would take ten minutes.
+        for _ in range(AGE):
             await ask(ada.home.control_socket, "merge_now", MergeNow(), timeout_s=WAIT_S_MAX)
         old = await status_when(ada, lambda now: height(now) > AGE and now.tokens_per_s)
         step_s = old.tokens / old.step / old.tokens_per_s
@@ -111,7 +106,6 @@ async def test_a_late_friend_resumes_its_download_and_contributes(spaces, reques
         assert costs["download"] == state + past_runs(ada.home)[0].spec.shared_data.size_bytes
         assert "fetching the model" not in (bo.home.logs_folder / "node.log").read_text()
 
-        request.getfixturevalue("fresh_interpreters")  # The memory of the next node is reported.
         with bo.running():
             resumed = await status_when(bo, lambda now: now.arrival)
             back = height(await status_when(ada, height))
@@ -128,8 +122,6 @@ async def test_a_late_friend_resumes_its_download_and_contributes(spaces, reques
 
             together, _ = await until(both, merged_together)
             print(f"both contributed to merge {height(together)}")
-            memory = " + ".join(map(format_bytes, resident_bytes(bo)))
-            print(f"resident memory {memory}, announced {format_bytes(costs['ram'])}")
             output("finish", "--now", "--home", "ada")
             await until(
                 both,

@@ -9,8 +9,6 @@ from benchmarks.network.js_nodes import FOLDER, LIBRARY
 from tests.process.network.relayed import merge_through, relay
 from tests.process.swarm import WAIT_S_MAX
 
-pytestmark = pytest.mark.usefixtures("preloaded")
-
 ROOT = Path(__file__).parents[3]
 OURS = sys.executable, "-m", "tests.process.network.limited_relay"
 

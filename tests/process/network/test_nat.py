@@ -10,8 +10,6 @@ from tests.process.internet import Place, internet
 from tests.process.single_node import SingleNode
 from tests.process.swarm import SPEC, gossamer, merged_together, next_merge, until
 
-pytestmark = pytest.mark.usefixtures("preloaded")
-
 PLACES = (
     Place(1, 100),
     Place(2, 20),

@@ -23,8 +23,6 @@ from tests.process.network.namespaces import local_network
 from tests.process.single_node import SingleNode
 from tests.process.swarm import FOR_STRANGERS, SPEC, WAIT_S_MAX, gossamer, until
 
-pytestmark = pytest.mark.usefixtures("preloaded")
-
 
 @pytest.mark.system
 async def test_public_run_is_found_and_joined_by_name(tmp_path: Path) -> None:

@@ -1,8 +1,10 @@
 """A rendezvous process introduces trainers to each other, is not a member, and is not needed afterwards."""
 
+import contextlib
 import json
 import sys
 from pathlib import Path
+from subprocess import Popen
 
 import psutil
 import pytest
@@ -17,7 +19,7 @@ from tests.process.swarm import SPEC, merged_together, until
 
 
 @pytest.mark.system
-async def test_trainers_meet_through_a_rendezvous_and_outlive_it(tmp_path: Path) -> None:
+async def test_trainers_meet_through_a_rendezvous_and_outlive_it(tmp_path: Path, monkeypatch) -> None:
     spec_file = tmp_path / "run.toml"
     spec_file.write_text(SPEC)
     ports = free_ports(3)
@@ -29,7 +31,12 @@ async def test_trainers_meet_through_a_rendezvous_and_outlive_it(tmp_path: Path)
         for k in range(2)
     ]
     try:
-        with rendezvous.running("--bootstrap-only", "--run", str(spec_file), "--no-private", *place):
+        with contextlib.ExitStack() as running:
+            with monkeypatch.context() as patch:
+                patch.setattr("subprocess.Popen", Popen)  # A forked process has loaded torch.
+                running.enter_context(
+                    rendezvous.running("--bootstrap-only", "--run", str(spec_file), "--no-private", *place)
+                )
             (up,) = await until([rendezvous], lambda statuses: True)
             for node in trainers:
                 node.start([up.addresses[0]])

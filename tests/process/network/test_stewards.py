@@ -11,13 +11,12 @@ import trio
 from gossamer.cli.testnet.node_process import free_ports
 from gossamer.gossip.discovery.public.runs import PUBLIC_RUNS
 from tests.p2p.libp2p.kad_nodes import open_nodes
+from tests.preloaded.shortcuts import shorten
 from tests.process.public_run import NAME, attempt, output_of, write_spec
 from tests.process.single_node import SingleNode
 from tests.process.swarm import WAIT_S_MAX, until
 
-pytestmark = pytest.mark.usefixtures("preloaded")
-
-DEADLINE_S = 45
+DEADLINE_S = 20
 LATE_S_MAX = 30
 """Far less than the rest of the run, and more than a final merge takes on a busy machine."""
 
@@ -28,7 +27,12 @@ def is_merged(node: SingleNode, status: Any) -> bool:
 
 @pytest.mark.system
 @pytest.mark.timeout(3 * WAIT_S_MAX)
-async def test_founder_blocks_rolls_back_sets_a_deadline_and_goes_offline(tmp_path: Path) -> None:
+async def test_founder_blocks_rolls_back_sets_a_deadline_and_goes_offline(
+    tmp_path: Path, monkeypatch
+) -> None:
+    shorten(
+        monkeypatch, {"node.weights.volunteering.ALONE_S": DEADLINE_S / 2}
+    )  # The volunteer ends up waiting.
     founder, stays, blocked = nodes = [SingleNode(tmp_path, name) for name in ("founder", "stays", "blocked")]
     spec, data = tmp_path / "run.toml", tmp_path / "questions.jsonl"
     await write_spec(founder, spec, data)
@@ -92,6 +96,9 @@ async def test_founder_stays_a_steward_with_a_new_key(tmp_path: Path) -> None:
     founder = SingleNode(tmp_path, "founder")
     spec, data = tmp_path / "run.toml", tmp_path / "questions.jsonl"
     await write_spec(founder, spec, data)
+    spec.write_text(
+        spec.read_text().replace("[merge]\n", "[merge]\nperiod_s = 1\n")
+    )  # The former key is absent.
     with founder.running("--run", str(spec), "--data", str(data), "--listen", "/ip4/127.0.0.1/tcp/0"):
         await until([founder], lambda statuses: statuses[0].last_merge is not None)
     renewed = json.loads(await output_of(founder, "keys", "renew", "--json"))

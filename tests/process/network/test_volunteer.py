@@ -21,8 +21,6 @@ from tests.process.internet import Host, Place, internet_hosts
 from tests.process.single_node import SingleNode
 from tests.process.swarm import ENDLESS, SPEC, WAIT_S_MAX, gossamer, until, with_steps
 
-pytestmark = pytest.mark.usefixtures("preloaded")
-
 NAME = "open-questions"
 TINY = {"layers": 1, "width": 32, "heads": 2, "batch": 2}
 
@@ -72,7 +70,7 @@ async def write_spec(founder: Machine, file: Path, data: Path) -> None:
     text = file.read_text()
     for key, value in TINY.items():
         text = re.sub(rf"(?m)^{key} = \d+$", f"{key} = {value}", text)
-    file.write_text(text + "\n[exchange]\nevery_steps = 20\n")
+    file.write_text(text + "\n[exchange]\nevery_steps = 10\n")
 
 
 def merges_of(member: Machine, status: NodeStatus) -> int:

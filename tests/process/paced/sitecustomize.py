@@ -10,8 +10,8 @@ import sys
 import time
 from pathlib import Path
 
-STEP_S = float(os.environ.get("PACED_STEP_S", "0.05"))
-SLOW_FILE, SLOW_MICRO_BATCH_S = os.environ.get("PACED_SLOW_FILE"), 2.0
+STEP_S = float(os.environ.get("PACED_STEP_S", "0.1"))
+SLOW_FILE, SLOW_MICRO_BATCH_S = os.environ.get("PACED_SLOW_FILE"), 1.0
 """A step that begins once this file exists writes its number there, and its micro-batches are slow."""
 
 runpy.run_path(
@@ -40,3 +40,8 @@ if "gossamer.node.trainer.main" in sys.orig_argv:
         return take_step(trainer)
 
     Trainer._take_step = paced_step
+elif "PACED_PROBES" in os.environ:  # Without adapters, a one-byte run trains in the node's process.
+    from gossamer.training.one_byte.learner import OneByteLearner
+
+    probe = OneByteLearner.probe
+    OneByteLearner.probe = lambda *arguments: time.sleep(STEP_S) or probe(*arguments)

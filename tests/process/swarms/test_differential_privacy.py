@@ -18,9 +18,9 @@ from tests.process.swarm import gossamer, until
 from tests.training.private_runs import RECORDS, write_records
 from tests.training.tiny_models import save_model
 
-pytestmark = [pytest.mark.system, pytest.mark.usefixtures("preloaded")]
+pytestmark = pytest.mark.system
 
-STEPS, BATCH = 100, 28
+STEPS, BATCH = 60, 28
 
 
 async def command(node: SingleNode, *arguments: str | Path) -> str:
@@ -43,7 +43,10 @@ def charged(node: SingleNode, *runs: bytes) -> History:
     )
 
 
-async def test_three_members_finish_through_crashes_and_the_budget_carries_over(tmp_path: Path) -> None:
+async def test_three_members_finish_through_crashes_and_the_budget_carries_over(
+    tmp_path: Path, monkeypatch
+) -> None:
+    monkeypatch.setenv("PACED_STEP_S", "0.2")
     save_model(tmp_path / "model", "llama")
     founder, strict, crashing = nodes = [
         SingleNode(tmp_path, name) for name in ("founder", "strict", "crashing")

@@ -12,8 +12,6 @@ from gossamer.p2p.transport import PeerId, PeerInfo
 from tests.p2p.garbage import GOSSAMER_PROTOCOLS, KINDS, Garbage, throw
 from tests.process.swarm import EXCHANGING, small_swarm, until
 
-pytestmark = pytest.mark.usefixtures("preloaded")
-
 HANG_UP_TIMEOUT_S = 5.0
 """The victim closes the connection itself, much sooner unless it is starved of CPU."""
 COUNTED = {"empty stream": 0, "frame cut off": 1}

@@ -13,7 +13,7 @@ from tests.process.single_node import SingleNode
 from tests.process.swarm import ENDLESS, WAIT_S_MAX, gossamer, until
 from tests.training.tiny_models import save_model
 
-pytestmark = [pytest.mark.system, pytest.mark.usefixtures("preloaded")]
+pytestmark = pytest.mark.system
 
 SPEC = f"""
 name = "shifts"
@@ -22,7 +22,7 @@ model = {{ kind = "huggingface", context = 16, lora = {{ rank = 2 }} }}
 data = {{ source = "text", held_out_bytes = 4096 }}
 train = {{ steps = {ENDLESS}, batch = 2 }}
 exchange.every_steps = 10
-merge.period_s = 5
+merge.period_s = 3
 """
 
 

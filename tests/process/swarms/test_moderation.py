@@ -8,7 +8,7 @@ import trio
 
 from tests.process.swarm import ON_REQUEST, gossamer, small_swarm, until
 
-pytestmark = [pytest.mark.system, pytest.mark.usefixtures("preloaded")]
+pytestmark = pytest.mark.system
 
 
 async def command(node, *arguments):

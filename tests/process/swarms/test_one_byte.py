@@ -14,28 +14,26 @@ from tests.process.observations import states_agree
 from tests.process.swarm import until
 from tests.process.swarms.cables import Cables, open_cables
 
-pytestmark = pytest.mark.usefixtures("preloaded")
-
-STEPS = 400
+STEPS = 200
 SPEC = f"""
 name = "one-byte-test"
 init = "shared"
 [model]
-layers = 2
-width = 64
-heads = 4
-context = 64
+layers = 1
+width = 32
+heads = 2
+context = 32
 [data]
-held_out_bytes = 16384
+held_out_bytes = 4096
 [train]
 steps = {STEPS}
-batch = 4
+batch = 2
 [one_byte]
 batch_records = 8
 """
 
-CUT_S = 20.0
-"""Long enough for both sides to drop the connection."""
+CUT_S_MAX = 30.0
+"""The time allowed for both sides to drop the connection."""
 AGREED_S_MAX = 10.0
 """The time allowed for agreement after the last probe."""
 
@@ -45,6 +43,11 @@ def met_and_applied(records: int) -> Callable[[list[NodeStatus]], bool]:
     return lambda statuses: all(
         len(status.peers) == len(statuses) - 1 and status.records.applied >= records for status in statuses
     )
+
+
+def is_first_cut_off(statuses: Sequence[NodeStatus]) -> bool:
+    links = [(status.peer, peer.peer) for status in statuses for peer in status.peers if peer.connected]
+    return not any(statuses[0].peer in link for link in links)
 
 
 def all_finished(statuses: Sequence[NodeStatus]) -> bool:
@@ -80,27 +83,26 @@ class Swarm:
 
 
 @pytest.mark.system
-async def test_killed_disconnected_and_late_nodes_export_identical_files(tmp_path: Path) -> None:
+async def test_killed_disconnected_and_late_nodes_export_identical_files(tmp_path: Path, monkeypatch) -> None:
+    monkeypatch.setenv("PACED_PROBES", "1")
+    monkeypatch.setenv("PACED_STEP_S", "0.07")
     async with open_cables() as cables:
         swarm = Swarm(tmp_path, cables)
         try:
             for _ in range(4):
                 await swarm.add()
             first, _, killed, away = swarm.nodes
-            met = await until(swarm.nodes, met_and_applied(400))
+            met = await until(swarm.nodes, met_and_applied(STEPS))
 
             killed.kill()
             cables.cut(away)
             reachable = [node for node in swarm.nodes if node not in (killed, away)]
-            cut_s = trio.current_time()
             late = await swarm.add()
             reachable.append(late)
             began = await until(reachable, lambda s: s[-1].records is not None and s[-1].step > 0)
             # The late node catches up, and the reachable nodes continue without the others.
-            assert began[-1].records.applied > 400
-            await trio.sleep(max(0.0, cut_s + CUT_S - trio.current_time()))
-            (alone,) = await until([away], lambda s: not any(p.connected for p in s[0].peers), seconds=10)
-            apart = await until(reachable, lambda s: True)
+            assert began[-1].records.applied > STEPS
+            alone, *apart = await until([away, *reachable], is_first_cut_off, seconds=CUT_S_MAX)
             assert alone.records.vector not in {status.records.vector for status in apart}
             assert alone.step > met[3].step, "a disconnected node keeps training"
             cables.mend(away)

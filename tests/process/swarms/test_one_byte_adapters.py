@@ -16,7 +16,7 @@ from tests.process.swarm import WAIT_S_MAX, gossamer, until
 from tests.training.one_byte.adapters import write_texts
 from tests.training.tiny_models import CHATML, save_model
 
-pytestmark = [pytest.mark.system, pytest.mark.usefixtures("preloaded")]
+pytestmark = pytest.mark.system
 
 STEPS = 100_000
 """The run ends on request, long before this step."""

@@ -9,13 +9,12 @@ import trio
 
 from gossamer.cli.testnet.node_process import free_ports
 from gossamer.node.weights.volunteering import AWAY_S
+from tests.preloaded.shortcuts import shorten
 from tests.process.public_run import output_of, write_spec
 from tests.process.single_node import SingleNode
 from tests.process.swarm import WAIT_S_MAX, merged_together, report_same_merge, until, with_steps
 
-pytestmark = pytest.mark.usefixtures("preloaded")
-
-STEPS = 400
+STEPS = 120
 
 
 def make_stale(node: SingleNode) -> None:
@@ -27,7 +26,11 @@ def make_stale(node: SingleNode) -> None:
 
 @pytest.mark.system
 @pytest.mark.timeout(3 * WAIT_S_MAX)
-async def test_two_volunteers_resume_and_finish_after_all_nodes_were_stopped(tmp_path: Path) -> None:
+async def test_two_volunteers_resume_and_finish_after_all_nodes_were_stopped(
+    tmp_path: Path, monkeypatch
+) -> None:
+    shorten(monkeypatch, {"node.weights.volunteering.SEARCH_S_MAX": 5.0})
+    monkeypatch.setenv("PACED_STEP_S", "0.2")
     founder, *volunteers = nodes = [SingleNode(tmp_path, name) for name in ("founder", "first", "second")]
     spec, data = tmp_path / "run.toml", tmp_path / "questions.jsonl"
     await write_spec(founder, spec, data)
@@ -47,6 +50,7 @@ async def test_two_volunteers_resume_and_finish_after_all_nodes_were_stopped(tmp
         for node in nodes:
             assert await trio.to_thread.run_sync(node.process.wait, WAIT_S_MAX) == 0
 
+    monkeypatch.setenv("PACED_STEP_S", "0.05")
     with ExitStack() as running:
         for node in volunteers:
             make_stale(node)

@@ -12,9 +12,6 @@ from gossamer.training.spec.run_spec import load_run_spec, run_id
 from tests.process.single_node import SingleNode
 from tests.process.swarm import SPEC, gossamer, until
 
-pytestmark = pytest.mark.usefixtures("preloaded")
-
-
 HERE = ("--listen", "/ip4/127.0.0.1/tcp/0", "--threads", "1")
 
 

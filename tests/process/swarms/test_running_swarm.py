@@ -23,7 +23,7 @@ from tests.process.swarms import page
 from tests.process.swarms.watching import hold_open, top_of
 from tests.scraping import scrape
 
-pytestmark = [pytest.mark.system, pytest.mark.usefixtures("preloaded")]
+pytestmark = pytest.mark.system
 
 PATIENT = SPEC + "merge.period_s = 300\n"
 """A crashed member counts toward the quorum for 15 minutes, far longer than a test waits."""

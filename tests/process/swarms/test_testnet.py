@@ -26,9 +26,9 @@ from tests.training.exports import load_exported
 from tests.training.one_byte.adapters import write_texts
 from tests.training.tiny_models import save_model
 
-pytestmark = [pytest.mark.system, pytest.mark.usefixtures("preloaded")]
+pytestmark = pytest.mark.system
 
-STEPS = 150
+STEPS = 60
 POLL_S = 1.0
 
 

@@ -1,6 +1,7 @@
 """A founder's model is inspected by its trainer, so that the node holds neither its libraries nor a GPU context."""
 
-import psutil
+import os
+
 import pytest
 from huggingface_hub import constants
 
@@ -12,6 +13,7 @@ from gossamer.training.models import huggingface
 from gossamer.training.spec.run_spec import RECIPE, parse_run_spec
 from tests.devices import stand_in
 from tests.node.downloads.hub_mock import NAME, open_hub
+from tests.preloaded.client import descendants
 from tests.training.tiny_models import save_model
 
 SPEC = parse_run_spec(f"""
@@ -26,7 +28,7 @@ def test_the_trainer_resolves_the_model_and_downloads_only_one_that_fits(tmp_pat
     save_model(tmp_path / "model", "llama")
     monkeypatch.setattr(trainer_process, "MODULE", "tests.devices.stand_in_trainer")
     monkeypatch.setenv("FREE_BYTES", str(1 << 30))
-    children = psutil.Process().children()
+    children = descendants(os.getpid())
 
     def resolve(trainer, **settings):
         return resolve_base_model(SPEC, NodeConfig(**settings), explicit=False, trainer=trainer)
@@ -44,4 +46,4 @@ def test_the_trainer_resolves_the_model_and_downloads_only_one_that_fits(tmp_pat
             assert not list((tmp_path / "cache").rglob("*.safetensors"))
             resolved = resolve(trainer, device=stand_in.NAME)
         assert resolved == resolve(None, device="cpu")
-    assert psutil.Process().children() == children
+    assert descendants(os.getpid()) == children

@@ -7,9 +7,9 @@ import trio
 
 from tests.process.swarm import SPEC, gossamer, node_processes, until
 
-pytestmark = [pytest.mark.system, pytest.mark.usefixtures("preloaded")]
+pytestmark = pytest.mark.system
 
-ACCUMULATED = SPEC.replace("every_steps = 20", "every_steps = 2") + "train.accumulate = 200\n"
+ACCUMULATED = SPEC.replace("every_steps = 10", "every_steps = 2") + "train.accumulate = 200\n"
 
 
 async def test_members_merge_pause_and_stop_within_a_step(tmp_path, monkeypatch):

@@ -9,7 +9,7 @@ from tests.process.observations import is_alive, trainers_of
 from tests.process.single_node import SingleNode
 from tests.process.swarm import SPEC, WAIT_S_MAX, gossamer, until
 
-pytestmark = [pytest.mark.system, pytest.mark.usefixtures("preloaded")]
+pytestmark = pytest.mark.system
 
 
 async def test_a_node_with_two_ranks_pauses_resumes_and_stops_while_paused(tmp_path):

@@ -23,7 +23,7 @@ from tests.process.observations import is_alive, trainers_of
 from tests.process.single_node import SingleNode
 from tests.process.swarm import SPEC, WAIT_S_MAX, until
 
-pytestmark = [pytest.mark.system, pytest.mark.usefixtures("preloaded")]
+pytestmark = pytest.mark.system
 
 GPT = """
 name = "ranks"

@@ -7,7 +7,7 @@ import pytest
 from benchmarks.throughput import large_model
 from benchmarks.throughput.random_llama import TINY_LLAMA
 
-pytestmark = [pytest.mark.system, pytest.mark.usefixtures("preloaded")]
+pytestmark = pytest.mark.system
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="it reads /proc")

@@ -14,18 +14,26 @@ import trio
 from gossamer.common.limits import Limits
 from gossamer.gossip.merge.history.chain import MergeChain
 from gossamer.node.home.disk import LocalDisk
-from gossamer.node.progress.yielding import POLL_S, STEADY_S
+from tests.preloaded.shortcuts import shorten
 from tests.process.observations import trainers_of
 from tests.process.single_node import SingleNode
 from tests.process.swarm import SPEC, gossamer, merged_together, report_same_merge, until
 
-pytestmark = [pytest.mark.system, pytest.mark.usefixtures("preloaded")]
+pytestmark = pytest.mark.system
+
+POLL_S, STEADY_S, QUIET_S = 0.5, 0.9, 2.0
 
 
 @pytest.fixture
 def home_pc(tmp_path, monkeypatch):
     (tmp_path / "gpu").mkdir()
-    (tmp_path / "run.toml").write_text(SPEC.replace("every_steps = 20", "every_steps = 100"))
+    (tmp_path / "run.toml").write_text(SPEC.replace("every_steps = 10", "every_steps = 20"))
+    waits = {
+        "node.daemon.process.machine_watch.POLL_S": POLL_S,
+        "node.progress.yielding.STEADY_S": STEADY_S,
+        "node.progress.yielding.QUIET_S_MIN": QUIET_S,
+    }
+    shorten(monkeypatch, waits)
     monkeypatch.setenv("HOME_PC", str(tmp_path))
     monkeypatch.setenv("PYTHONPATH", str(Path(__file__).parents[1] / "home_pc"), prepend=os.pathsep)
     return tmp_path
