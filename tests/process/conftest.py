@@ -1,11 +1,10 @@
-import os
-from pathlib import Path
-
 import pytest
+
+from tests.process.swarm import pace_trainers
 
 
 @pytest.fixture(scope="module", autouse=True)
 def paced_trainers(hurried):
     with pytest.MonkeyPatch.context() as patch:
-        patch.setenv("PYTHONPATH", str(Path(__file__).with_name("paced")), prepend=os.pathsep)
+        pace_trainers(patch)
         yield

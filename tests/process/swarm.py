@@ -47,6 +47,11 @@ EXCHANGING = (
 """Gossip exchanges, and one plain average at the end."""
 
 
+def pace_trainers(patch) -> None:
+    """Make the trainers that are started from now on wait before each step."""
+    patch.setenv("PYTHONPATH", str(Path(__file__).with_name("paced")), prepend=os.pathsep)
+
+
 def with_steps(steps: int, spec: str = SPEC) -> str:
     return spec.replace(str(ENDLESS), str(steps))
 
