@@ -58,6 +58,8 @@ MODELS = {
 }
 DOCUMENTS = 30
 HELD_OUT_BYTES = 8 << 10
+ALONE_WRITING_S = 20.0
+"""About what a run of 30 steps allows."""
 
 FORMS = (
     "Define {} in one sentence.",
@@ -140,8 +142,8 @@ class Trial:
         assert isinstance(task, LanguageTask)
         with tempfile.TemporaryDirectory() as folder:
             pool = Pool(Path(folder))
-            writer = Writer(task, pool, task.spec.context, b"%d" % self.spec.seed, time.process_time)
-            list(writer.passes(math.inf))
+            writer = Writer(task, pool, 1, b"%d" % self.spec.seed, time.process_time)
+            list(writer.passes(ALONE_WRITING_S))
             with patch.object(task, "batch_of", lambda _: task.as_batch(pool.sample(rng))):
                 trainer.run_slice(self.spec.train.steps)
         return trainer
