@@ -8,7 +8,6 @@ reader costs no more memory than it is sent.
 import contextlib
 import errno
 import math
-from collections import OrderedDict
 from collections.abc import Awaitable
 from dataclasses import dataclass, field
 
@@ -84,7 +83,8 @@ class BlobStore:
         self._disk = disk
         self._quota_bytes = quota_bytes
         self._memory = BlobCache(cache_bytes)
-        self._entries: OrderedDict[BlobRef, _Entry] = OrderedDict()
+        self._entries: dict[BlobRef, _Entry] = {}
+        """In the order in which they were last put."""
         self._file_backed = FileBackedBlobs(disk)
         self._bytes_held = 0
         self._damaged = 0
@@ -155,11 +155,10 @@ class BlobStore:
         if not (volatile and not sync and self._hold_in_memory(blob)):
             async with self._writing:
                 await self._store(blob, sync=sync, volatile=volatile)
-        entry = self._entries[ref]
+        entry = self._entries[ref] = self._entries.pop(ref)
         entry.manifest = blob.manifest
         entry.unreadable = False
         entry.synced |= sync
-        self._entries.move_to_end(ref)
         if owner is not None:
             self.pin(ref, owner)
         if not callable(blob.source):
@@ -332,15 +331,17 @@ class BlobStore:
         if ref in self._entries:
             self._entries[ref].owners.add(owner)
 
-    def unpin(self, owner: str) -> None:
-        """Remove all pins of ``owner``. The blobs stay until their space is needed."""
-        for entry in self._entries.values():
-            entry.owners.discard(owner)
+    def unpin(self, owner: str) -> list[BlobRef]:
+        """Remove all pins of ``owner``, and return those blobs. They stay until their space is needed."""
+        pinned = [ref for ref, entry in self._entries.items() if owner in entry.owners]
+        for ref in pinned:
+            self._entries[ref].owners.remove(owner)
+        return pinned
 
     def in_demand(self, *owners: str, within_s: float = IN_DEMAND_S) -> bool:
         """Return whether a peer has recently requested a chunk of a blob that one of ``owners`` has pinned."""
         since_s = trio.current_time() - within_s
-        requested = (entry for entry in self._entries.values() if entry.requested_s > since_s)
+        requested = [entry for entry in self._entries.values() if entry.requested_s > since_s]
         return any(not entry.owners.isdisjoint(owners) for entry in requested)
 
     def is_being_read(self, ref: BlobRef) -> bool:
@@ -349,12 +350,14 @@ class BlobStore:
         return entry is not None and entry.requested_s > trio.current_time() - IN_DEMAND_S
 
     def has_spare_capacity(self) -> bool:
-        return 2 * self.statistics().bytes_pinned <= self._quota_bytes
+        return 2 * self._bytes_held <= self._quota_bytes or 2 * self._bytes_pinned() <= self._quota_bytes
+
+    def _bytes_pinned(self) -> int:
+        return sum(ref.size for ref, entry in self._entries.items() if entry.owners)
 
     async def release(self, owner: str) -> None:
         """Remove all pins of ``owner``, and delete those of its blobs that have no other pin."""
-        released = [ref for ref, entry in self._entries.items() if entry.owners == {owner}]
-        self.unpin(owner)
+        released = [ref for ref in self.unpin(owner) if not self._entries[ref].owners]
         async with self._writing:
             unpinned = [ref for ref in released if ref in self._entries and not self._entries[ref].owners]
             await self._drop(*unpinned)
@@ -424,7 +427,7 @@ class BlobStore:
             bytes_held=self._bytes_held,
             quota_bytes=self._quota_bytes,
             bytes_on_disk=self._bytes_held - self._memory.volatile_bytes,
-            bytes_pinned=sum(ref.size for ref, entry in self._entries.items() if entry.owners),
+            bytes_pinned=self._bytes_pinned(),
             bytes_in_memory=self._memory.bytes_held,
             damaged=self._damaged,
             evicted=self._evicted,

@@ -5,10 +5,10 @@ The simulator computes these functions once per register and shares the results 
 """
 
 import functools
-from dataclasses import dataclass
 from enum import StrEnum
 
 from blake3 import blake3
+from msgspec import Struct
 from msgspec.structs import asdict
 
 from gossamer.common.cbor import decode, encode
@@ -43,8 +43,7 @@ class OfferResult(StrEnum):
         return self in (OfferResult.OVERSIZED, OfferResult.SIGNATURE, OfferResult.MALFORMED)
 
 
-@dataclass(frozen=True, slots=True)
-class Envelope:
+class Envelope(Struct, frozen=True):
     packed: bytes
     register: SignedRegister
     key: bytes
@@ -52,8 +51,7 @@ class Envelope:
     """The key followed by the stamp, as in a Versions message."""
 
 
-@dataclass(frozen=True, slots=True)
-class RegisterEntry:
+class RegisterEntry(Struct, frozen=True):
     envelope: Envelope
     body: GossipMessage
 

@@ -15,6 +15,8 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Literal
 
+from msgspec import Struct
+
 from gossamer.gossip.membership.messages import Heartbeat
 from gossamer.p2p.transport import PeerId
 
@@ -42,8 +44,7 @@ def heartbeat_interval_s(members: int, pace: float = 1.0) -> float:
     return min(max(members / HEARTBEATS_PER_S, HEARTBEAT_S_MIN) * pace, HEARTBEAT_S_MAX)
 
 
-@dataclass(frozen=True, slots=True)
-class Member:
+class Member(Struct, frozen=True):
     """This node's view of a member. ``unheard_s`` is the time since its latest heartbeat arrived."""
 
     peer: PeerId

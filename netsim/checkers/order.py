@@ -256,32 +256,25 @@ class Agreement(BaseChecker):
 
         The acceptor may be the only member that can supply them once the record is decided.
         """
-        missing = not_durable(machine, record.results)
-        updates: list[BlobRef] = []
-        step: MergeRecord | None = record
-        while (
-            missing
-            and step is not None
-            and step.updates
-            and len(updates) < WRITTEN_EVERY_MAX * len(record.results)
-        ):
-            updates += step.updates
-            before = None if chain is None else chain.get(step.parent)
-            step = None if before is None else before.record
-            missing = not_durable(machine, [*updates, *([] if step is None else step.results)])
+        missing, replayed = not_durable(machine, record.results), 0
+        while missing and record.updates and replayed < WRITTEN_EVERY_MAX * len(record.results):
+            missing = not_durable(machine, record.updates)
+            before = None if chain is None else chain.get(record.parent)
+            if missing or before is None:
+                break
+            replayed, record = replayed + len(record.updates), before.record
+            missing = not_durable(machine, record.results)
         if missing:
-            self.fail(f"accepted a record before {missing[0]} was on disk", machine.number)
+            self.fail(f"accepted a record before {missing} was on disk", machine.number)
 
 
-def not_durable(machine: MachineView, refs: Sequence[BlobRef]) -> list[str]:
-    """Return the paths of blobs that a power cut could lose, ignoring those damaged by a disk fault."""
+def not_durable(machine: MachineView, refs: Sequence[BlobRef]) -> str | None:
+    """Return the path of the first blob that a power cut could lose, ignoring those damaged by a disk fault."""
     disk = machine.disk
-    paths = [f"{FOLDER}/{ref.root.hex()}-{ref.size}" for ref in refs]
-    return [
-        path
-        for path in paths
-        if path not in disk.damaged and (disk.peek(path) is None or disk.is_unsynced(path))
-    ]
+    for path in (f"{FOLDER}/{ref.root.hex()}-{ref.size}" for ref in refs):
+        if path not in disk.damaged and (disk.peek(path) is None or disk.is_unsynced(path)):
+            return path
+    return None
 
 
 def majority_of(members: frozenset[str]) -> int:

@@ -45,7 +45,9 @@ from gossamer.training.spec.tensor_table import Kind
 
 CHECKPOINT_FORMAT = 1
 NOISE_STEPS = 64
-"""The number of steps whose noise is drawn at once, because seeking the generator costs more than drawing."""
+"""The number of steps whose noise is drawn in sequence, because seeking the generator costs more than drawing."""
+NOISE_VALUES_MIN = 2048
+"""A smaller draw costs little more than its call."""
 FRAGMENT_SIZE_MIN = 32
 """The moments of smaller fragments vary so much by chance that honest members would ban each other."""
 LOSS_MIN = 1.0
@@ -194,8 +196,10 @@ class Quadratic:
             state = self._bits_state
             state["state"]["counter"][:] = (0, block, 0, 0)
             self._bits.state = state
-            self._noise = list(self._normal.standard_normal((NOISE_STEPS, len(self._live)), np.float32))
-            self._noise_block = block
+            self._noise, self._noise_block = [], block
+        if (missing := row + 1 - len(self._noise)) > 0:
+            rows = max(missing, NOISE_VALUES_MIN // len(self._live))
+            self._noise.extend(self._normal.standard_normal((rows, len(self._live)), np.float32))
         return self._noise[row]
 
     def read(self, fragment: int | None = None) -> Tensor:

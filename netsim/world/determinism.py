@@ -11,6 +11,7 @@ import heapq
 import itertools
 import math
 import random
+from collections import UserDict
 from collections.abc import Callable, Iterator, MutableSequence
 from typing import Any
 
@@ -101,6 +102,17 @@ def fast_sleep() -> Iterator[None]:
         trio.sleep = sleep
 
 
+class _Instruments(dict[str, Any]):
+    """Stands in for trio's instruments, which its loop searches five times per task step, at the speed of a dict."""
+
+    def __init__(self, instruments: Any) -> None:
+        super().__init__(instruments)
+        self._instruments, instruments.data = instruments, self
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._instruments, name)
+
+
 class SimClock(trio.abc.Clock):
     """A virtual clock that jumps to the next trio deadline or scheduled action.
 
@@ -126,7 +138,10 @@ class SimClock(trio.abc.Clock):
 
     def start_clock(self) -> None:
         """Make trio call ``_autojump`` as soon as every task is blocked."""
-        scheduler.GLOBAL_RUN_CONTEXT.runner.clock_autojump_threshold = 0
+        runner: Any = scheduler.GLOBAL_RUN_CONTEXT.runner
+        runner.clock_autojump_threshold = 0
+        if isinstance(runner.instruments, UserDict):
+            runner.instruments = _Instruments(runner.instruments)
 
     def current_time(self) -> float:
         return self._now

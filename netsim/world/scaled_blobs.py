@@ -4,7 +4,9 @@ A scaled blob is its *content* followed by zeros. Addresses, quotas and transfer
 files hold only the content, which is also all that the merge arithmetic sees.
 """
 
+from collections.abc import Buffer
 from functools import lru_cache
+from typing import cast
 
 from blake3 import blake3
 
@@ -22,8 +24,6 @@ HASHES_CACHED = 512
 """All members hash the same blobs and chunks. This covers those of a merge among 30 members."""
 
 _ZEROS = bytes(CHUNK_BYTES)
-_DISCARDED = memoryview(bytearray(CHUNK_BYTES))
-"""Receives every chunk that has no content."""
 
 
 @lru_cache(maxsize=HASHES_CACHED)
@@ -92,32 +92,47 @@ class ScaledStore(BlobStore):
         return _padded_digest(stored, chunk_size(ref, index))
 
 
+class _Padded:
+    """A writable buffer of ``size`` bytes, of which only the first, its ``content``, are kept."""
+
+    def __init__(self, content: memoryview, size: int) -> None:
+        self._content = content
+        self._size = size
+
+    def __len__(self) -> int:
+        return self._size
+
+    def __buffer__(self, flags: int) -> memoryview:
+        return memoryview(self._content)
+
+    def __getitem__(self, part: slice) -> _Padded:
+        return _Padded(self._content[part], len(range(self._size)[part]))
+
+    def __setitem__(self, part: slice, data: Buffer) -> None:
+        if kept := self._content[part]:
+            kept[:] = memoryview(data)[: len(kept)]
+
+
 class ScaledDownload(BlobDownload):
     """Receives every byte, but keeps and verifies only the content."""
 
     def __init__(self, scale: Scale, ref: BlobRef, holders: list[PeerId]) -> None:
         super().__init__(ref, holders)
-        self._content_bytes = scale.down(ref.size)
-        self._content_chunks = [
-            memoryview(bytearray(chunk_size(ref, index)))
-            for index in range(-(-self._content_bytes // CHUNK_BYTES))
-        ]
+        self._content = memoryview(bytearray(scale.down(ref.size)))
 
     @property
     def buffer(self) -> memoryview:
-        return memoryview(b"".join(map(self._content_of, range(len(self._content_chunks)))))
+        return self._content
 
     def chunk_buffer(self, index: int, count: int = 1) -> memoryview:
         assert count == 1, "simulated frames are too small for a server to coalesce chunks"
-        if index < len(self._content_chunks):
-            return self._content_chunks[index]
-        return _DISCARDED[: chunk_size(self.ref, index)]
+        return cast(memoryview, _Padded(self._content_of(index), chunk_size(self.ref, index)))
 
-    def _content_of(self, index: int) -> bytes:
-        return bytes(self.chunk_buffer(index)[: max(0, self._content_bytes - index * CHUNK_BYTES)])
+    def _content_of(self, index: int) -> memoryview:
+        return self._content[index * CHUNK_BYTES : (index + 1) * CHUNK_BYTES]
 
     def _digest(self, index: int) -> bytes:
-        return _padded_digest(self._content_of(index), chunk_size(self.ref, index))
+        return _padded_digest(bytes(self._content_of(index)), chunk_size(self.ref, index))
 
     def _saved_chunks(self) -> tuple[list[Data], memoryview | None]:
         return self.chunks, None

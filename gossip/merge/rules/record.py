@@ -12,7 +12,7 @@ import statistics
 from collections import Counter, defaultdict
 from collections.abc import Collection, Iterable, Sequence
 from dataclasses import dataclass
-from functools import cached_property
+from functools import cached_property, lru_cache
 
 from blake3 import blake3
 from msgspec import UNSET, UnsetType
@@ -332,12 +332,19 @@ def owners(
     partition || peer), as in rendezvous hashing. Load comes first because a merge is as slow as its busiest
     owner.
     """
-    copies = min(replicas, len(contributors))
-    chosen = [[peer for peer in peers if peer in contributors] for peers in usual or [()] * partitions]
+    kept = tuple(tuple(peer for peer in peers if peer in contributors) for peers in usual)
+    return list(map(list, _dealt(parent, frozenset(contributors), replicas, kept or ((),) * partitions)))
+
+
+@lru_cache(maxsize=16)  # Every phase of a merge asks again.
+def _dealt(
+    parent: bytes, contributors: frozenset[str], replicas: int, kept: tuple[tuple[PeerId, ...], ...]
+) -> list[list[PeerId]]:
+    copies, chosen = min(replicas, len(contributors)), list(map(list, kept))
     load: Counter[str] = Counter(itertools.chain.from_iterable(chosen))
     for partition, peers in enumerate(chosen):
         if len(peers) < copies:
-            salt, others = parent + partition.to_bytes(4, "big"), set(contributors).difference(peers)
+            salt, others = parent + partition.to_bytes(4, "big"), contributors.difference(peers)
             ranked = sorted(others, key=lambda peer: blake3(salt + peer.encode()).digest(), reverse=True)
             ranked.sort(key=lambda peer: load[peer])
             load.update(added := ranked[: copies - len(peers)])

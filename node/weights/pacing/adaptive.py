@@ -9,7 +9,6 @@ between two steps to adopt the merges that it missed and, when it is due to cont
 """
 
 import bisect
-import dataclasses
 import math
 import statistics
 from collections.abc import Callable, Iterator
@@ -157,9 +156,7 @@ class AdaptivePace:
             # Merge points now pass faster than members take steps, but merges must not.
             interval_s = max(interval_s, swarm.steps_s)
             progress = progress._replace(steps_per_s=self.imposed_steps_per_s)
-        return dataclasses.replace(
-            swarm, progress=self.speed_limit.applied_to(progress), interval_s=interval_s
-        )
+        return replace(swarm, progress=self.speed_limit.applied_to(progress), interval_s=interval_s)
 
     @property
     def imposed_steps_per_s(self) -> float:
@@ -177,11 +174,11 @@ class AdaptivePace:
         return {self._contact.local: self._own()} | self._others()
 
     def _others(self) -> dict[PeerId, MemberPace]:
-        total = self._schedule.steps_total
+        total, rewound, imposed = self._schedule.steps_total, self._rewound_height(), self.imposed_steps_per_s
         members = {}
         for peer, beat, age_s in counted_heartbeats(self._node):
-            if beat.pace is not UNSET and beat.head_height >= self._rewound_height():
-                speed = beat.steps_per_s and max(beat.steps_per_s, self.imposed_steps_per_s)
+            if beat.pace is not UNSET and beat.head_height >= rewound:
+                speed = beat.steps_per_s and max(beat.steps_per_s, imposed)
                 step = beat.step + beat.pace.steps_skipped + speed * age_s
                 progress = MemberProgress(step, total, beat.steps_per_s)
                 members[peer] = self._pace_of(peer, progress, beat.pace.interval_s)
@@ -219,11 +216,11 @@ class AdaptivePace:
         )
 
     def _own_interval(self, *, within_limits: bool = True) -> Interval:
-        members = count_merging(self._node)
-        uplinks = self._uplinks()
+        members, uplink = count_merging(self._node), self._uplink()
+        uplinks = self._uplinks(uplink)
         own = own_interval(
             self._traffic(members, uplinks),
-            upload_bytes_per_s=self._uplink(),
+            upload_bytes_per_s=uplink,
             allowances=self._contact.allowances if within_limits else (),
             run_s=self.shares.seconds_left or self._left_s or self._own_progress().eta_s(1.0),
             closing_bytes=self._closing_bytes(members),
@@ -245,15 +242,15 @@ class AdaptivePace:
         uplink = min(filter(None, (measured, self._node.options.upload_bytes_per_s_max)), default=None)
         return uplink and uplink * self._node.options.uplink_share
 
-    def _uplinks(self) -> Uplinks:
+    def _uplinks(self, own: float | None) -> Uplinks:
         if not self._shape.rules.has_seeders:
             return Uplinks((), ())
         rates = {peer: float(pace.uplink_bytes_per_s or 0) for peer, pace in self._advertised_paces()}
-        rates[self._contact.local] = self._uplink() or 0.0
-        is_voter = self._contact.members.is_established
+        rates[self._contact.local] = own or 0.0
+        voters = set(filter(self._contact.members.is_established, rates))
         return Uplinks(
-            [rate for peer, rate in rates.items() if rate and is_voter(peer)],
-            [rate for peer, rate in rates.items() if not is_voter(peer)],
+            [rate for peer, rate in rates.items() if rate and peer in voters],
+            [rate for peer, rate in rates.items() if peer not in voters],
             self._assistants(),
         )
 
@@ -386,7 +383,7 @@ class AdaptivePace:
             total = self._contact.transport.traffic()
             self._run_budget.follow(
                 swarm,
-                merge_bytes=2 * sum(self._traffic(members, self._uplinks())),
+                merge_bytes=2 * sum(self._traffic(members, self._uplinks(self._uplink()))),
                 run_s=self._node.write_budget.run_s,
                 steps_per_s=self._node.steps_per_s,
                 transferred=total.bytes_sent + total.bytes_received,
@@ -462,11 +459,14 @@ class AdaptivePace:
             interval_s = max(interval_s, self._disk.needed_s)
         if self._shape.is_frequent and merges.serves_catch_up(interval_s):
             interval_s *= CATCH_UP_FACTOR
-        due_s = max(self._called_s + interval_s, self._adopted_s + self._uplinks().spread_s(self._shape))
+        due_s = max(self._called_s + interval_s, self._adopted_s + self._spread_s())
         wait_s = max(_eta_s(progress, points[passed]), due_s - now_s)
         # A merge that is still in progress when the run ends would delay the final one.
         duration_s = merges.last.duration_s if merges.last is not None else 0.0
         return end_s if end_s < max(wait_s, 0.0) + min(duration_s, IDLE_WAIT_S + interval_s) else wait_s
+
+    def _spread_s(self) -> float:
+        return self._uplinks(self._uplink()).spread_s(self._shape) if self._shape.rules.has_seeders else 0.0
 
     def _wait_for_others_s(self, merger: Merger, end_s: float) -> float:
         """Return how much longer this node waits before it merges alone. It may have just started, or be cut off."""
@@ -512,8 +512,8 @@ class AdaptivePace:
         local = self._contact.local
         if self._contact.members.is_established(local):
             return local in self.slow_members()
-        uplinks = self._uplinks()
-        has_slow_uplink = bool(uplinks.voters) and not uplinks.can_seed(self._uplink() or 0.0)
+        uplinks = self._uplinks(uplink := self._uplink())
+        has_slow_uplink = bool(uplinks.voters) and not uplinks.can_seed(uplink or 0.0)
         return has_slow_uplink or self._own_interval().seconds > self.swarm().tolerated_s
 
     def slowest_step_s(self) -> float:

@@ -1,5 +1,7 @@
 """The merge interval that a node asks for because of its budget for disk writes."""
 
+import functools
+
 import structlog
 
 from gossamer.common.formatting import format_bytes
@@ -18,7 +20,7 @@ log = structlog.get_logger()
 class DiskPace:
     def __init__(self, spec: RunSpec, shape: MergeShape, budget: WriteBudget) -> None:
         self._steps = None if spec.is_custom else spec.train.steps
-        self._shape = shape
+        self._merge_writes = functools.cache(functools.partial(merge_writes, shape))
         self._is_paced = paces_merges_by_writes(spec)
         self._owners = 1
         self._budget = budget
@@ -27,7 +29,7 @@ class DiskPace:
 
     @property
     def needed_s(self) -> float:
-        needed_s = self._budget.merge_interval_s(merge_writes(self._shape, self._owners))
+        needed_s = self._budget.merge_interval_s(self._merge_writes(self._owners))
         return needed_s if self._is_paced and needed_s > INTERVAL_S_PER_MEMBER else 0.0
 
     def follow(self, swarm: SwarmPace, owners: int) -> None:

@@ -7,8 +7,9 @@ a majority does, so a majority is never slow and can always commit a merge by it
 
 import math
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from dataclasses import dataclass
 from typing import NamedTuple
+
+from msgspec import Struct
 
 from gossamer.gossip.membership.messages import MERGE_INTERVAL_S_MAX
 from gossamer.gossip.merge.rules.blob_sizes import MergeShape, Precision
@@ -137,8 +138,7 @@ def step_parts(spec: RunSpec) -> int:
     return min(spec.model_shards, StepPlan.of(spec.train).batches)
 
 
-@dataclass(frozen=True, slots=True)
-class SwarmPace:
+class SwarmPace(Struct, frozen=True):
     """What the members' heartbeats imply for the next merge."""
 
     progress: MemberProgress
@@ -163,10 +163,11 @@ class SwarmPace:
         counted = {peer: member for peer, member in members.items() if peer != newcomer} or members
         arriving = [member for member in counted.values() if not member.is_missing] or counted.values()
         progress = limit(_middle([member.progress for member in arriving]))
-        majority_s = sorted(member.needed_s for member in counted.values())[len(counted) // 2]
+        needed_s = {peer: member.needed_s for peer, member in members.items()}
+        majority_s = sorted([needed_s[peer] for peer in counted])[len(counted) // 2]
         steps_s = _steps_s(every_steps, progress.steps_per_s, counted.values())
         tolerated_s = max(SLOW_S_MIN, SLOW_FACTOR * max(majority_s, steps_s))
-        slow = frozenset(peer for peer, member in members.items() if member.needed_s > tolerated_s)
+        slow = frozenset(peer for peer, seconds in needed_s.items() if seconds > tolerated_s)
         interval_s = max(member.interval_s for peer, member in counted.items() if peer not in slow)
         interval_s = max(interval_s, INTERVAL_S_PER_MEMBER * len(counted))
         return cls(progress, interval_s, tolerated_s, slow, steps_s)
@@ -188,7 +189,7 @@ def _steps_s(every_steps: int, usual_speed: float, members: Iterable[MemberPace]
 def _middle(members: Sequence[MemberProgress]) -> MemberProgress:
     """Return the median step and speed, rounding up. Members that have yet to take a step are ignored."""
     started = [member for member in members if member.steps_per_s > 0] or members
-    steps = sorted(member.step for member in started)
-    speeds = sorted(member.steps_per_s for member in started)
+    steps = sorted([member.step for member in started])
+    speeds = sorted([member.steps_per_s for member in started])
     middle = len(started) // 2
     return MemberProgress(steps[middle], members[0].steps_total, speeds[middle])

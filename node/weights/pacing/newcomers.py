@@ -6,7 +6,8 @@ The voters commit a merge without them, so a call that came right afterwards wou
 import math
 import statistics
 from collections.abc import Sequence
-from dataclasses import dataclass
+
+from msgspec import Struct
 
 from gossamer.gossip.merge.rules.blob_sizes import MergeShape
 from gossamer.gossip.merge.transfer.seeding import is_seeded
@@ -15,8 +16,7 @@ SEEDED_UPLOADS = 2.0
 """With seeders, the owners upload an update this many times, and so does a seeder before its copies double."""
 
 
-@dataclass(frozen=True, slots=True)
-class Uplinks:
+class Uplinks(Struct, frozen=True):
     """The rates in bytes per second that the live members allow for merges. Only a newcomer's may be 0, for unknown."""
 
     voters: Sequence[float]
