@@ -133,6 +133,8 @@ class Conservation(BaseChecker):
             earlier = self._registry.taken_by(machine.number)
 
             def taken(_: object) -> None:
+                if machine.weights_node is not node:  # The step has ended in the instant of a power cut.
+                    return
                 new = self._registry.taken_by(machine.number) & ~earlier
                 self._follow_base(member, node)
                 member.steps, member.is_resuming = member.steps | new, False
