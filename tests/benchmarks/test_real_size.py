@@ -6,36 +6,43 @@ from benchmarks.merge.real_size import scripts
 from benchmarks.merge.real_size.__main__ import CRASHES, DEFAULT_CASES, main
 from benchmarks.merge.real_size.cases import Case
 from benchmarks.merge.real_size.measure import measure
+from gossamer.training.outer import partitions
 
 SMALL_CASES = (
-    "killed-members2-away30",
-    "join-members2-quota200-away180",
-    "night-members2-size135-age1",
-    "slow-members3-age2",
-    "relayed-members2-age2",
+    "killed-members2-away30-partitions8",
+    "join-members2-quota200-away180-partitions8",
+    "night-members2-size135-age1-partitions8",
+    "slow-members3-age2-partitions12",
+    "relayed-members2-age2-partitions8",
     "stop-members3-age1",
-    "handover-members3-age9-public",
-    "shifts-age9-public",
+    "handover-members3-age9-public-partitions12",
+    "shifts-age9-public-partitions16",
     "crowd-members3-size135-age1",
     "steady-members2-size135-age1",
-    "outage-members2-size135-age1-away150",
+    "outage-members2-size135-age1-away150-partitions8",
     "abandoned-members2-size135-age1-away100",
-    "fork-members3-size70-age1",
+    "fork-members3-size70-age1-partitions12",
     "reboot-members2-size135-age1-away100",
-    "pause-members2-size135-age1-away60",
+    "pause-members2-size135-age1-away60-partitions8",
     "finish-members2-size135-age1",
-    "limit-members3-age1",
+    "limit-members3-age1-partitions12",
     "spike-members2-age2-partitions128",
-    "budget-members3-size70-age1-budget40-hours168-watch20-slowdown16",
+    "budget-members3-size70-age1-budget40-hours168-watch20-slowdown16-partitions12",
+    *(f"{name}-partitions12" for name in CRASHES),
 )
-"""One case of each script, with few members, values or earlier merges to save time."""
-LARGE_CASES = [
-    pytest.param(name, marks=pytest.mark.slow) for name in DEFAULT_CASES if name not in SMALL_CASES + CRASHES
-]
+"""Each script and each kind of crash, with few members, values, partitions or earlier merges to save time."""
 
 
-@pytest.mark.parametrize("name", [*SMALL_CASES, *CRASHES, *LARGE_CASES])
-def test_case_meets_its_limits(name):
+@pytest.mark.parametrize("name", SMALL_CASES)
+def test_small_case_meets_its_limits(name, monkeypatch):
+    monkeypatch.setattr(partitions, "PARTITIONS_MAX", 2)  # Otherwise no shard has fewer than 8 partitions.
+    outcome = measure(Case.parse(name))
+    assert outcome.faults == [], outcome
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", DEFAULT_CASES)
+def test_default_case_meets_its_limits(name):
     outcome = measure(Case.parse(name))
     assert outcome.faults == [], outcome
 
