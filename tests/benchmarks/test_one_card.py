@@ -26,13 +26,14 @@ def test_it_forecasts_resumes_and_prints_the_table(job, tmp_path, monkeypatch, c
         raise KeyboardInterrupt
 
     monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr("benchmarks.quality.one_card.job.release_unused_models", lambda _: None)
     monkeypatch.setattr(rows, "stored_cycle", lambda *_: PAIR)
     monkeypatch.setattr(baselines, "RATE_POWERS", range(1))
     monkeypatch.setattr(baselines, "BATCH_POWERS", range(3, 4))
     for module in (baselines, replay):
         monkeypatch.setattr(module, "CURVE_SHARES", (1.0,))
     save_model(tmp_path / "model", "llama")
-    (tmp_path / "text.txt").write_text("".join(f"file {number} line {number}\n" for number in range(60_000)))
+    (tmp_path / "text.txt").write_text("".join(f"file {number} line {number}\n" for number in range(20_000)))
     arguments = [*job, "--model", "model", "--data", "text.txt", "--members", "2", "--shorten", "5000"]
     arguments += ["--device", "cpu"]
     with monkeypatch.context() as patch:

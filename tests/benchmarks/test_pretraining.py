@@ -7,7 +7,7 @@ import pytest
 import torch
 from msgspec.structs import replace
 
-from benchmarks.quality.pretraining import rows, timing, workload
+from benchmarks.quality.pretraining import jobs, rows, timing, workload
 from benchmarks.quality.pretraining.baselines import Baseline
 from benchmarks.quality.pretraining.jobs import TinyJob
 from benchmarks.quality.pretraining.report import Report
@@ -30,6 +30,8 @@ def own_folder(tmp_path_factory):
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(workload, "FOLDER", tmp_path_factory.mktemp("pretraining"))
         patch.setattr(workload, "TEXT_CHARACTERS", 600_000)
+        for module in (workload, jobs):
+            patch.setattr(module, "HELD_OUT_BYTES", 16 << 10)
         patch.setattr(rows, "CYCLES", workload.FOLDER / "cycles.jsonl")
         yield
 

@@ -7,7 +7,7 @@ import trio
 
 from gossamer.netsim import checkers
 from gossamer.netsim.learners.quadratic import MarkingQuadratic, QuadraticProblem, quadratic_marks
-from gossamer.netsim.world.determinism import SimClock
+from gossamer.netsim.world.determinism import SimClock, fast_sleep
 from gossamer.netsim.world.marks import MarkRegistry
 from gossamer.netsim.world.network import LinkModel, open_sim_network
 from gossamer.netsim.world.world import World, without_snapshots
@@ -79,6 +79,6 @@ def simulate_marked(
                 await script(MarkedSwarm(world, registry))
             nursery.cancel_scope.cancel()
 
-    with deterministic_run(0):
+    with deterministic_run(0), fast_sleep():
         trio.run(main, clock=SimClock())
     assert not failures, failures

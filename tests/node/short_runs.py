@@ -1,20 +1,20 @@
 """Short simulated runs of each kind, for tests of pauses and endings."""
 
 import msgspec
-import trio
 
 from gossamer.netsim.world.queries import have_one_model
 from gossamer.node.daemon.control.describe import describe
 from gossamer.node.model.requests import ModelFacts
 from tests.netsim.checked_world import EXCHANGING, SPEC, merging_every, simulate, with_merge
+from tests.netsim.waiting import until
 
 STEP_S = 0.5
 
 
-def short(spec, steps=240):
-    """Return ``spec`` for a run of two minutes."""
+def short(spec, steps=240, *, merge_s=4):
+    """Return ``spec`` for a run of two minutes. A test that counts no merges is cheaper with a longer ``merge_s``."""
     spec = msgspec.structs.replace(spec, train=msgspec.structs.replace(spec.train, steps=steps))
-    return merging_every(4, spec, step_s=STEP_S)
+    return merging_every(merge_s, spec, step_s=STEP_S)
 
 
 FRIENDS, FIXED = short(SPEC), short(EXCHANGING)
@@ -33,12 +33,6 @@ def status_of(node):
 def problems_of(node):
     """Leave out the warning about the loss, whose threshold is meant for language models."""
     return [problem for problem in node.problems() if problem != node.mode.driver.learning_problem()]
-
-
-async def until(condition, seconds=30):
-    with trio.fail_after(seconds):
-        while not condition():
-            await trio.sleep(0.1)
 
 
 async def finish(*nodes):

@@ -4,6 +4,7 @@ import trio
 
 from gossamer.netsim.world.queries import head_of, head_record_of, height_of
 from tests.netsim.plain_specs import plain_spec
+from tests.netsim.waiting import FINE_POLL_S, until
 
 SPEC = plain_spec("""
 name = "friends"
@@ -33,19 +34,10 @@ def contributors(world, number):
     }
 
 
-async def until(condition, timeout_s):
-    """Wait until ``condition()`` holds and return the elapsed seconds. Fail after ``timeout_s``."""
-    start_s = trio.current_time()
-    while not condition():
-        assert trio.current_time() - start_s < timeout_s, "the condition was not met in time"
-        await trio.sleep(0.02)
-    return trio.current_time() - start_s
-
-
 async def wait_for_two_merges(world, number, timeout_s):
     """Wait for two more merges: the first one may have been decided already."""
     before = height(world, number)
-    return await until(lambda: height(world, number) >= before + 2, timeout_s)
+    return await until(lambda: height(world, number) >= before + 2, timeout_s, poll_s=FINE_POLL_S)
 
 
 async def wait_for_full_merge(world, timeout_s):
@@ -56,7 +48,7 @@ async def wait_for_full_merge(world, timeout_s):
         return len(heads) == 1 and height(world, min(up)) > before and contributors(world, min(up)) == up
 
     before = max(height(world, number) for number in up)
-    return await until(together, timeout_s)
+    return await until(together, timeout_s, poll_s=FINE_POLL_S)
 
 
 async def start_and_merge(world):

@@ -5,6 +5,7 @@ checkpoint. Some tests interrupt the recovery with another power cut, and some k
 """
 
 import itertools
+from functools import cache
 from typing import get_args
 
 import pytest
@@ -36,7 +37,8 @@ def power_cut_at(operation: int, moment: Moment) -> Death:
     return Death(World.power_cut, operation=operation, moment=moment)
 
 
-def count_operations(victim: int, seed: int, spec=SPEC) -> int:
+@cache
+def count_operations(victim: int, seed: int, spec) -> int:
     """Return the number of disk operations that the victim performs in an undisturbed run."""
     result = run_with_deaths(victim=victim, seed=seed, spec=spec)
     assert result.problems == []
@@ -65,7 +67,7 @@ def test_node_recovers_from_power_cut_at_sampled_operations(spec) -> None:
 
 
 def test_bootstrap_node_recovers_from_power_cut_at_sampled_operations() -> None:
-    assert problems_after_cuts(all_points(count_operations(0, 1))[20::45], victim=0) == {}
+    assert problems_after_cuts(all_points(count_operations(0, 1, SPEC))[20::45], victim=0) == {}
 
 
 def test_member_without_a_record_does_not_block_two_equal_branches() -> None:
@@ -75,7 +77,7 @@ def test_member_without_a_record_does_not_block_two_equal_branches() -> None:
 
 def test_node_recovers_from_power_cut_during_recovery() -> None:
     for first, second in zip(
-        range(4, count_operations(1, 1), 25), itertools.cycle(range(1, RECOVERY_OPERATIONS + 1, 3))
+        range(4, count_operations(1, 1, SPEC), 25), itertools.cycle(range(1, RECOVERY_OPERATIONS + 1, 3))
     ):
         result = run_with_deaths(
             power_cut_at(first, "after"), power_cut_at(second, "before"), power_cut_at(second, "after")
@@ -122,7 +124,7 @@ def test_trainer_can_die_in_the_first_merge_before_any_checkpoint() -> None:
 def test_subtracting_a_dead_trainers_contribution_is_detected() -> None:
     """Only a few operations lie between a contribution and its adoption, so none may be skipped."""
     operations = list(range(RECOVERY_OPERATIONS, count_operations(1, 1, ROTATING)))
-    operations.sort(key=lambda operation: operation % 8)  # Coarse passes reach one of them sooner.
+    operations.sort(key=lambda operation: abs(operation - 63))  # The search begins where it last succeeded.
     deaths = (TrainerDeath(operation, RESTARTS_S[0]) for operation in operations)
     with planted.dead_trainers_contribution_subtracted():
         results = (run_with_deaths(trainer_death=death, spec=ROTATING, has_marks=True) for death in deaths)
@@ -133,7 +135,7 @@ def test_deleting_the_old_checkpoint_first_is_detected() -> None:
     """Only some seeds expose the bug, because an unsynced deletion survives a power cut at random."""
 
     def is_detected(seed: int) -> bool:
-        late = all_points(count_operations(1, seed, EXCHANGING))[-12:]
+        late = all_points(run_with_deaths(seed=seed, spec=EXCHANGING).operations)[-12:]
         return "checkpoint" in str(problems_after_cuts(late, victim=1, seed=seed, spec=EXCHANGING))
 
     with planted.old_checkpoints_deleted_first():
@@ -158,7 +160,7 @@ def test_node_recovers_from_power_cut_at_every_operation(victim: int, seed: int,
 @pytest.mark.slow
 @pytest.mark.timeout(1800)
 def test_node_recovers_from_power_cut_at_every_recovery_operation() -> None:
-    for first in range(1, count_operations(1, 1) + 1):
+    for first in range(1, count_operations(1, 1, SPEC) + 1):
         for second in range(1, RECOVERY_OPERATIONS + 1):
             result = run_with_deaths(power_cut_at(first, "after"), power_cut_at(second, "after"))
             assert result.problems == [], (first, second)

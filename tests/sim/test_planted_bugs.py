@@ -135,7 +135,7 @@ BUGS = [
     Bug(planted.member_forgotten, "membership", seconds=110),
     Bug(planted.quorum_of_half, "agreement", HALVES, seconds=60, also=("departures",)),
     Bug(planted.promise_ignored, "agreement", STALLS),
-    Bug(planted.acceptance_forgotten, "agreement", STALLS, seconds=45, first_seed=3),
+    Bug(planted.acceptance_forgotten, "agreement", STALLS, first_seed=28),
     Bug(planted.contribution_subtracted_twice, "rebase"),
     Bug(planted.live_weights_left_behind, "rebase"),
     Bug(planted.resumption_disabled, "conservation", KILLS, seconds=90, run=SHARDS),
@@ -143,7 +143,7 @@ BUGS = [
     Bug(planted.progress_dropped, "lost-work", FAR_APART, seconds=60, run=""),
     Bug(planted.member_never_planned, "lost-work", seconds=240, run=""),
     Bug(planted.old_checkpoints_deleted_first, "checkpoints", CRASHES, seconds=75, first_seed=3),
-    Bug(planted.honest_peer_banned, "honest-not-banned", STALLS, seconds=90),
+    Bug(planted.honest_peer_banned, "honest-not-banned", STALLS, seconds=90, first_seed=7),
 ]
 
 

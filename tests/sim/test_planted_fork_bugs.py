@@ -11,8 +11,8 @@ from gossamer.netsim.run.runner import run_seed
 from gossamer.netsim.world.queries import head_record_of, wait_for_height
 from gossamer.training.spec.defaults import for_strangers
 from tests.netsim.checked_world import merging_every, simulate
+from tests.netsim.waiting import until
 from tests.sim import planted
-from tests.sim.departures import until
 
 TWO_AND_ONE = """
 name = "fork"

@@ -15,7 +15,7 @@ from gossamer.netsim.world.queries import have_one_head, height_of, wait_for_hei
 from gossamer.node.weights.checkpointer import Checkpointer
 from gossamer.training.spec.defaults import for_strangers
 from tests.netsim.checked_world import caught, merging_every, simulate
-from tests.sim.departures import until
+from tests.netsim.waiting import until
 
 MARKED = """
 learner = { dimension = 4096, marks = 2048, heterogeneity = 0.3, learning_rate = 1e-4 }

@@ -38,6 +38,7 @@ from gossamer.gossip.stewards.stewardship import Stewardship
 from gossamer.netsim.world.network import SimHost, SimNetwork, open_sim_network
 from gossamer.p2p.transport import PeerDown, PeerId, PeerUp, ProtocolName, StreamHandler
 from tests.gossip.world import RUN, MemoryDisk
+from tests.netsim.waiting import FINE_POLL_S, until
 
 PARTITIONS = 3
 POINTS = 1000
@@ -387,11 +388,11 @@ class World:
 
     async def committed(self, height: int, within_s: float) -> float:
         """Wait until every running member has adopted ``height``, and return how long that took."""
-        began_s = trio.current_time()
-        with trio.fail_after(within_s):
-            while not all(member.merger.statistics().adopted_height >= height for member in self.up):
-                await trio.sleep(0.01)
-        return trio.current_time() - began_s
+        return await until(
+            lambda: all(member.merger.statistics().adopted_height >= height for member in self.up),
+            within_s,
+            poll_s=FINE_POLL_S,
+        )
 
     def check_agreement(self) -> None:
         """Check that equal records gave equal global weights, and that all running members have the same head."""

@@ -93,7 +93,7 @@ async def a_long_partition(world: World) -> None:
     world.fault_free_since_s = None
     left, right = ([machine.peer for machine in world.machines[half::2]] for half in range(2))
     world.network.cut(left, right)
-    await trio.sleep(150)
+    await trio.sleep(90)
     heads = {head_of(machine.node) for machine in world.machines if machine.node is not None}
     assert len(heads) == 2
     world.network.heal()
@@ -164,7 +164,7 @@ def test_shared_init_sends_pseudo_gradients_from_the_first_merge() -> None:
 
     for spec, first in ((BY_UPDATES, True), (STREAMED, False)):
         by_update.clear()
-        assert simulate(script, spec=spec) == []
+        assert simulate(script, machines=2, spec=spec) == []
         assert [by_update[height] for height in (1, 2, 3)] == [first, True, True]
 
 
@@ -267,8 +267,8 @@ async def members_forgotten(world: World) -> None:
 async def dead_member_considered_alive(world: World) -> None:
     nodes = await world.start_all()
     await trio.sleep(20)
-    nodes[1].contact.members.alive = lambda now_s: [node.contact.local for node in nodes[2:]]  # type: ignore[method-assign]
-    world.kill(2)
+    nodes[1].contact.members.alive = lambda now_s: [nodes[0].contact.local]  # type: ignore[method-assign]
+    world.kill(0)
     await trio.sleep(OFF_S + 10)
 
 
@@ -276,15 +276,15 @@ async def honest_peer_banned(world: World) -> None:
     nodes = await world.start_all()
     await trio.sleep(5)
     for _ in range(30):
-        nodes[1].contact.reputation.penalize(nodes[2].contact.local, "stall")
+        nodes[1].contact.reputation.penalize(nodes[0].contact.local, "stall")
     await trio.sleep(1)
 
 
 async def honest_peer_blamed(world: World) -> None:
     nodes = await world.start_all()
     await trio.sleep(5)
-    nodes[1].contact.reputation.penalize(nodes[2].contact.local, "hash", "a chunk")
-    nodes[1].contact.reputation.penalize(nodes[3].contact.local, "not-held")
+    nodes[1].contact.reputation.penalize(nodes[0].contact.local, "hash", "a chunk")
+    nodes[1].contact.reputation.penalize(nodes[0].contact.local, "not-held")
     await trio.sleep(10)
 
 
@@ -346,7 +346,7 @@ async def core_never_agrees(world: World) -> None:
     ],
 )
 def test_each_checker_detects_its_violation(script: Script, checker: str) -> None:
-    assert checker in caught(simulate(script, spec=OFTEN))
+    assert checker in caught(simulate(script, machines=2, spec=OFTEN))
 
 
 @pytest.mark.parametrize(

@@ -10,6 +10,7 @@ from gossamer.gossip.merge.paxos.departures import DEPARTURES
 from gossamer.netsim.world.queries import is_merging
 from gossamer.training.spec.defaults import default_run
 from tests.netsim.checked_world import LONG_STEP_S, merging_every, simulate, with_merge
+from tests.netsim.waiting import FINE_POLL_S, until
 from tests.sim.departures import (
     SPEC,
     contributors,
@@ -18,7 +19,6 @@ from tests.sim.departures import (
     leave_together,
     majority_returns_behind_a_partition,
     start_and_merge,
-    until,
     wait_for_full_merge,
     wait_for_two_merges,
 )
@@ -61,7 +61,7 @@ def test_stop_during_a_merge_and_quick_return_cause_no_timeout(seed):
         await start_and_merge(world)
         for _ in range(4):
             number = rng.randrange(2)
-            await until(lambda: is_merging(world.machines[0].node), PROMPTLY_S)
+            await until(lambda: is_merging(world.machines[0].node), PROMPTLY_S, poll_s=FINE_POLL_S)
             await trio.sleep(rng.uniform(0, 0.4))
             await world.leave(number)
             await trio.sleep(rng.choice([0, 6]))

@@ -13,6 +13,7 @@ from gossamer.node.state.checkpoints import FOLDER as CHECKPOINTS
 from gossamer.node.state.checkpoints import checkpoint_step_of
 from gossamer.training.spec.run_spec import parse_run_spec, spec_as_toml
 from tests.netsim.one_byte.swarms import SNAPPING, all_finish, nodes, world
+from tests.netsim.waiting import idle
 
 STEPS = 400
 
@@ -63,10 +64,10 @@ async def test_failed_checkpoint_is_retried_once_there_is_space(autojump_clock: 
 
         disk.on_operation = fail_checkpoints
         await all_finish(sim, within_s=120)
-        await trio.sleep(60)
+        await idle(60)
         assert "No space left" in nodes(sim)[1].mode.keeper.problem
         disk.on_operation = None
-        await trio.sleep(60)
+        await idle(60)
         assert not nodes(sim)[1].mode.keeper.problem
         assert [checkpoint_step_of(path.rpartition("/")[2]) for path in disk.files_in(CHECKPOINTS)] == [STEPS]
 

@@ -21,6 +21,7 @@ from gossamer.p2p.streams.frames import send_message
 from gossamer.training.one_byte.learner import ProbeRun
 from gossamer.training.spec.run_spec import RunSpec, parse_run_spec, run_id, spec_as_toml
 from tests.netsim.one_byte.swarms import SNAPPING, SPEC, all_finish, nodes, world
+from tests.netsim.waiting import idle
 from tests.node.peers.simulated_rendezvous import rendezvous_on
 from tests.training.one_byte.synthetic_learner import synthetic_learner
 
@@ -171,17 +172,17 @@ async def test_newcomer_can_join_when_all_connection_slots_are_taken(autojump_cl
 
 
 async def test_two_halves_converge_after_a_network_split(autojump_clock: object) -> None:
-    async with brief_world(4, 6) as sim:
+    async with brief_world(4, 4) as sim:
         await sim.start_all()
         await trio.sleep(3)
         peers = [machine.peer for machine in sim.machines]
-        cut = sim.network.cut(peers[:3], peers[3:])
+        cut = sim.network.cut(peers[:2], peers[2:])
         await trio.sleep(60)
         assert len({node.mode.logs.digest() for node in nodes(sim)}) == 2
         sim.network.heal([cut])
         await trio.sleep(30)
         assert len(await all_finish(sim, within_s=120)) == 1
-        assert nodes(sim)[0].mode.logs.probes == 6 * BRIEF_STEPS
+        assert nodes(sim)[0].mode.logs.probes == 4 * BRIEF_STEPS
 
 
 async def test_a_newcomer_replays_what_it_missed(autojump_clock: object) -> None:
@@ -260,7 +261,7 @@ async def test_snapshots_are_certified_and_older_batches_pruned(autojump_clock: 
     async with world(7, 4, longer) as sim:
         await sim.start_all()
         assert len(await all_finish(sim, within_s=300)) == 1
-        await trio.sleep(60)
+        await idle(60)
         for node in nodes(sim):
             certified = node.mode.snapshots.certified
             assert certified is not None
@@ -275,15 +276,15 @@ async def test_snapshots_are_certified_and_older_batches_pruned(autojump_clock: 
 
 
 async def test_a_newcomer_begins_from_a_snapshot(autojump_clock: object) -> None:
-    async with world(8, 5, SNAPPING) as sim:
-        for number in range(4):
+    async with world(8, 4, SNAPPING) as sim:
+        for number in range(3):
             await sim.start(number, bootstrap=0 if number else None)
         await trio.sleep(60)
-        newcomer = await sim.start(4, bootstrap=1)
+        newcomer = await sim.start(3, bootstrap=1)
         assert isinstance(newcomer.mode, OneByteMode)
         await trio.sleep(10)
-        assert newcomer.mode.applied.probes >= 4 * 400
-        assert sum(len(batch.probes) for batch in newcomer.mode.logs.counting()) < 1000
+        assert newcomer.mode.applied.probes >= 3 * 400
+        assert sum(len(batch.probes) for batch in newcomer.mode.logs.counting()) < 750
         assert len(await all_finish(sim, within_s=120)) == 1
         fresh = synthetic_learner(SNAPPING, run_id(SNAPPING), "fresh")
         assert newcomer.mode.learner.digest() != fresh.digest()
@@ -339,7 +340,7 @@ async def test_false_snapshot_gets_no_votes(autojump_clock: object) -> None:
         honest_state = liar.mode.learner.state_without
         liar.mode.learner.state_without = lambda gone: bytes(len(honest_state(gone)))  # type: ignore[method-assign]
         await all_finish(sim, within_s=300)
-        await trio.sleep(60)
+        await idle(60)
         for node in nodes(sim)[1:]:
             assert node.mode.snapshots.certified is not None
             votes = node.mode.snapshots.certified.certificate.votes

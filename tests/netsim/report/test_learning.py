@@ -110,7 +110,8 @@ def test_steps_to_80_comes_from_the_first_sample_above_80_percent() -> None:
 
 
 def test_steps_to_80_is_nan_if_never_reached() -> None:
-    result, _, _ = simulated(with_changes(DIGITS, {"run.optimizer.learning_rate": 1e-6}))
+    changes = {"run.optimizer.learning_rate": 1e-6, "run.train.steps": 20, "duration_s": 5}
+    result, _, _ = simulated(with_changes(DIGITS, changes))
     assert math.isnan(result.summary["steps_to_80"])
 
 

@@ -15,6 +15,7 @@ from gossamer.netsim.world.attackers import ATTACKERS
 from gossamer.netsim.world.circuits import Route
 from gossamer.netsim.world.world import SimMachine, World
 from tests.netsim.checked_world import merging_every, simulate
+from tests.netsim.waiting import FINE_POLL_S, idle, until
 
 SEED = 1
 MACHINES = 4
@@ -168,7 +169,7 @@ def test_machine_stops_and_restarts(kind: str) -> None:
 @pytest.mark.parametrize("kind", ["kill", "power-cut", "leave", "crash"])
 def test_zero_duration_is_permanent(kind: str) -> None:
     async def script(scene: Scene) -> None:
-        await trio.sleep(60)
+        await idle(60)
         assert scene.up() == [0, 1, 3]
 
     play(scenario(f'kind = "{kind}"\nat_s = {FIRST_S}\nmachines = [2]'), script)
@@ -187,6 +188,8 @@ def test_churn_has_the_configured_rate() -> None:
     churn = "[churn]\nper_hour = {rate}\nkilled = {killed}\nreplaced = {replaced}\naway_s = [1, 2]\n"
 
     async def script(scene: Scene) -> None:
+        for machine in scene.world.machines:
+            machine.trains = False  # Every departure would cost a merge.
         await trio.sleep(100)
         gone = [(what, detail) for _, what, _, detail, _ in scene.events if detail.startswith("churn")]
         kinds.update(what for what, _ in gone)
@@ -207,7 +210,7 @@ def test_churn_has_the_configured_rate() -> None:
     assert 35 <= counts[0] <= 65  # 4 machines x 448 an hour x 100 s: 50
     kinds.clear()
     details.clear()
-    play(scenario(more=churn.format(rate=200, killed=1, replaced=1)), script)
+    play(scenario(more=churn.format(rate=100, killed=1, replaced=1)), script)
     assert (kinds, details) == ({"kill", "power-cut"}, {"churn, for good"})
     assert newcomers[1] >= counts[1] - 2
 
@@ -519,8 +522,7 @@ def test_crash_cuts_power_during_a_disk_operation() -> None:
         await trio.sleep(FIRST_S + 0.01)
         disk = scene.machine(2).disk
         at, power_cuts = disk.operations, disk._power_cuts
-        while disk._power_cuts == power_cuts:
-            await trio.sleep(0.01)
+        await until(lambda: disk._power_cuts > power_cuts, 120, poll_s=FINE_POLL_S)
         assert disk.operations == at + 4
         assert disk.on_operation is disk.on_effect is None
         assert scene.up() == [0, 1, 3]
@@ -584,9 +586,9 @@ def test_other_faults_do_not_prolong_an_attack(kind: str) -> None:
     attack = f'kind = "attack"\nat_s = {FIRST_S}\nfor_s = 10\nattacker = "replays"'
 
     async def script(scene: Scene) -> None:
-        await trio.sleep(150)
+        await until(lambda: scene.closed.is_set() and scene.up() == list(ALL), 150)
+        await trio.sleep(10)
         assert scene.up() == list(ALL)
-        assert scene.closed.is_set()
         assert scene.world.fault_free_since_s is not None
 
     play(scenario(attack, f'kind = "{kind}"\nat_s = 8\nfor_s = 10\nmachines = ["all"]'), script)

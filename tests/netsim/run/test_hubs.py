@@ -15,13 +15,14 @@ def scenario(topology: str, pick: str) -> Scenario:
     return parse_scenario(f"""
 name = "hubs"
 nodes = 16
-duration_s = 4
+duration_s = 0.02
 topology = "{topology}"
+arrivals.over_s = 0
 [run]
 name = "hubs"
 [[fault]]
 kind = "kill"
-at_s = 3
+at_s = 0.01
 count = 4
 pick = "{pick}"
 """)

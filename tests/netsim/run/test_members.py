@@ -143,7 +143,7 @@ def test_heads_may_differ_for_longer_only_if_they_agree_in_the_end(monkeypatch, 
             world.network.heal()
             await trio.sleep(40)
 
-    spec = merging_every(5, step_s=0.5)
+    spec = merging_every(10, step_s=0.5)
     failures = simulate(script, machines=3, spec=spec, step_s=0.5, healing_s_max=healing_s_max)
     assert ("shared-head" not in caught(failures)) == passes
 
@@ -158,6 +158,6 @@ def test_a_member_outside_the_core_must_share_its_head(monkeypatch):
         world.network.split(lambda peer: peer == world.machines[2].peer)
         await trio.sleep(45)
 
-    failures = simulate(script, machines=3, spec=merging_every(5))
+    failures = simulate(script, machines=3, spec=merging_every(10, step_s=0.5), step_s=0.5)
     assert "shared-head" in caught(failures)
     assert failures[0].at_s > 25

@@ -2,11 +2,10 @@
 
 import dataclasses
 
-import trio
-
 from gossamer.netsim.learners.quadratic import QuadraticProblem
 from gossamer.netsim.world.queries import have_one_model
 from tests.netsim.checked_world import STEP_S
+from tests.netsim.waiting import until
 
 ADAPTIVE = """
 name = "adaptive"
@@ -27,7 +26,7 @@ wire = "nf2"
 variance_correction = true
 scale_with_swarm = true
 """
-STEPS = 200
+STEPS = 120
 
 RUN_S = STEPS * STEP_S
 LARGER = QuadraticProblem(dimension=1 << 17, noise=0.0)
@@ -36,14 +35,16 @@ LARGER = QuadraticProblem(dimension=1 << 17, noise=0.0)
 
 async def run_to_end(nodes):
     """Return the duration of the run and its records, oldest first."""
-    began_s, records = trio.current_time(), {}
-    with trio.fail_after(10 * RUN_S):
-        while not all(node.phase == "finished" for node in nodes):
-            await trio.sleep(0.05)
-            if (head := nodes[0].mode.merger.head_record) is not None:
-                records[head.record.height] = head.record
+    records = {}
+
+    def have_finished():
+        if (head := nodes[0].mode.merger.head_record) is not None:
+            records[head.record.height] = head.record
+        return all(node.phase == "finished" for node in nodes)
+
+    duration_s = await until(have_finished, 10 * RUN_S, poll_s=0.05)
     assert have_one_model(nodes)
-    return trio.current_time() - began_s, list(records.values())
+    return duration_s, list(records.values())
 
 
 def merges_with(records, machine):

@@ -1,6 +1,7 @@
 """Simulated runs on poor links, and measures of the work that they merge."""
 
 import dataclasses
+import math
 
 import trio
 from msgspec.structs import replace
@@ -36,11 +37,11 @@ def run(script, spec=None, machines=4, problem=PROBLEM, **options):
     )
 
 
-async def merges_during(node, seconds):
-    """Return the records that become the head of ``node`` in that time."""
+async def merges_during(node, seconds, *, count_max=math.inf):
+    """Return the records that become the head of ``node`` in that time, or the first ``count_max`` of them."""
     records, first = {}, height_of(node)
     with trio.move_on_after(seconds):
-        while True:
+        while len(records.keys() - {first}) < count_max:
             await node.mode.merge_chain().extended.wait()
             records[height_of(node)] = head_record_of(node)
     return [record for height, record in records.items() if height > first]

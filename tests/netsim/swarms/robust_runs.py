@@ -5,7 +5,7 @@ from gossamer.node.daemon.control.describe import describe
 from gossamer.node.model.requests import ModelFacts
 from tests.netsim.checked_world import simulate
 from tests.netsim.plain_specs import plain_spec
-from tests.sim.departures import until
+from tests.netsim.waiting import until
 
 PRIVATE = plain_spec("""
 name = "robust"

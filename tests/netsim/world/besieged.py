@@ -7,7 +7,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 import trio
 
 from gossamer.netsim.learners.quadratic import Quadratic, QuadraticProblem
-from gossamer.netsim.world.determinism import SimClock
+from gossamer.netsim.world.determinism import SimClock, fast_sleep
 from gossamer.netsim.world.network import open_sim_network
 from gossamer.netsim.world.world import LearnerFactory, SimMachine, World
 from gossamer.node.costs import Costs
@@ -60,5 +60,5 @@ async def besieged_world(seed: int, spec: RunSpec = SPEC) -> AsyncIterator[World
 
 def simulated(main: Callable[..., Awaitable[None]], seed: int, *args: object) -> None:
     """Run ``main`` deterministically in virtual time."""
-    with deterministic_run(seed):
+    with deterministic_run(seed), fast_sleep():
         trio.run(main, seed, *args, clock=SimClock())

@@ -22,8 +22,9 @@ from gossamer.node.weights.mode import WeightsNode
 from gossamer.training.spec.run_spec import RunSpec
 from gossamer.training.spec.sections import NesterovSpec
 from tests.conftest import LogEntries
+from tests.netsim.waiting import until
 from tests.netsim.world.besieged import COSTS, HONEST, SPEC, besieged_world, quadratics, simulated
-from tests.netsim.world.text_runs import finished, global_weights_by_node, until
+from tests.netsim.world.text_runs import finished, global_weights_by_node
 
 WORLDS_MAX = 16
 """The number of seeds to try before an attack must have been detected. In some seeds it never reaches a peer."""

@@ -29,7 +29,8 @@ from gossamer.training.data.batches.corpus import Corpus
 from gossamer.training.outer.averaging import weights_hash
 from gossamer.training.spec.sections import ScheduleSpec
 from tests.netsim.small_world import open_small_world
-from tests.netsim.world.text_runs import SPEC, finished, global_weights_by_node, live, small_corpus, until
+from tests.netsim.waiting import idle, until
+from tests.netsim.world.text_runs import SPEC, finished, global_weights_by_node, live, small_corpus
 
 
 @pytest.fixture(scope="module")
@@ -254,7 +255,7 @@ async def test_slow_recovery_of_old_global_weights_does_not_replace_newer_ones(
         late.mode.merge_host.blobs.fetch = slow_fetch
         await until(lambda: height_of(late) >= 2, seconds=LOADING_S_MAX + 15)
         assert slowed
-        await trio.sleep(len(results_before) * (LOADING_S_MAX + 20))
+        await idle(len(results_before) * (LOADING_S_MAX + 20))
         assert last_merge_of(late) is not None
         assert last_merge_of(late).height == height_of(late)
         assert global_weights_by_node([late]) == global_weights_by_node([nodes[0]])

@@ -1,9 +1,6 @@
 """A small run on text, and functions that wait for and inspect simulated nodes."""
 
 import random
-from collections.abc import Callable
-
-import trio
 
 from gossamer.netsim.world.queries import last_merge_of
 from gossamer.netsim.world.world import World
@@ -38,15 +35,6 @@ def small_corpus(letters: bytes = b"abcdefgh ") -> Corpus:
     rng = random.Random(0)
     words = [bytes(rng.choices(letters, k=6)) for _ in range(200)]
     return Corpus.of([b" ".join(rng.choices(words, k=400)) for _ in range(60)])
-
-
-async def until(condition: Callable[[], bool], *, seconds: float) -> float:
-    """Wait for ``condition`` and return the virtual time taken. Fail after ``seconds``."""
-    began_s = trio.current_time()
-    with trio.fail_after(seconds):
-        while not condition():
-            await trio.sleep(0.1)
-    return trio.current_time() - began_s
 
 
 def finished(nodes: list[WeightsNode]) -> bool:

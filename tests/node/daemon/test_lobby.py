@@ -30,7 +30,8 @@ from gossamer.p2p.streams.rpc import call
 from gossamer.p2p.transport import PeerInfo
 from gossamer.training.spec.run_spec import run_id
 from tests.netsim.small_world import open_small_world
-from tests.netsim.world.text_runs import SPEC, finished, global_weights_by_node, until
+from tests.netsim.waiting import until
+from tests.netsim.world.text_runs import SPEC, finished, global_weights_by_node
 
 BAD_NAMES = [
     "[bold]Ada",

@@ -24,7 +24,8 @@ from gossamer.p2p.transport import PeerInfo
 from gossamer.training.spec.run_spec import canonical_bytes, run_id
 from tests.netsim.checked_world import SPEC
 from tests.netsim.small_world import open_small_world
-from tests.netsim.world.text_runs import finished, until
+from tests.netsim.waiting import until
+from tests.netsim.world.text_runs import finished
 from tests.node.peers.dht_world import bootstrap_address
 
 RUN = run_id(SPEC)

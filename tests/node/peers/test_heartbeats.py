@@ -7,7 +7,8 @@ from trio.testing import MockClock
 from gossamer.p2p.transport import PeerId
 from tests.gossip.world import heartbeat
 from tests.netsim.small_world import open_small_world
-from tests.netsim.world.text_runs import SPEC, finished, until
+from tests.netsim.waiting import until
+from tests.netsim.world.text_runs import SPEC, finished
 
 
 async def test_address_change_is_announced_promptly(

@@ -15,6 +15,7 @@ from gossamer.node.peers.contact import Contact
 from gossamer.node.peers.rendezvous import Rendezvous
 from gossamer.node.runtime import ContactOptions
 from tests.gossip.world import MemoryDisk, heartbeat
+from tests.netsim.waiting import idle
 from tests.node.peers.dht_world import bootstrap_address, spec_named
 
 SIGNERS = {signer.peer: signer for signer in (ed25519_signer(94, number) for number in range(4))}
@@ -81,7 +82,7 @@ async def test_a_member_that_cannot_dial_is_found_after_hours(homes, autojump_cl
         async with homes.running(HUB) as hub:
             homes.network.cut([HUB], [BO])
             ada.connections.add_hint(hub.transport.local, "lan")
-            await trio.sleep(HOURS_S)
+            await idle(HOURS_S)
             async with homes.running(BO):
                 await meets(ada, BO)
 
@@ -91,7 +92,7 @@ async def test_a_partition_of_hours_heals_without_the_founder(homes, autojump_cl
         async with homes.running(HUB):
             await meets(ada, BO)
         homes.network.cut([ADA], [BO])
-        await trio.sleep(HOURS_S)
+        await idle(HOURS_S)
         assert not ada.connections.neighbours
         homes.network.heal()
         await meets(ada, BO)
@@ -119,7 +120,7 @@ async def test_members_that_both_moved_meet_when_a_third_node_returns(homes, aut
         await trio.sleep(30)
     homes.move(ADA, BO)
     async with homes.running(ADA, dht=dht) as ada, homes.running(BO, dht=dht):
-        await trio.sleep(HOURS_S)
+        await idle(HOURS_S)
         assert not ada.connections.neighbours
         async with homes.running(HUB, run=run, dht=dht):
             await meets(ada, BO)
@@ -135,6 +136,6 @@ async def test_remembered_dht_nodes_replace_the_bootstrap_peer(homes, autojump_c
         ):
             await trio.sleep(300)
         homes.move(ADA, BO)
-        await trio.sleep(HOURS_S)
+        await idle(HOURS_S)
         async with homes.running(ADA, dht=True) as ada, homes.running(BO, dht=True):
             await meets(ada, BO)

@@ -11,7 +11,8 @@ from gossamer.p2p.identity.keys import Identity
 from gossamer.p2p.transport import PeerInfo
 from gossamer.training.spec.run_spec import canonical_bytes, run_id
 from tests.netsim.small_world import open_small_world
-from tests.netsim.world.text_runs import SPEC, finished, global_weights_by_node, live, until
+from tests.netsim.waiting import until
+from tests.netsim.world.text_runs import SPEC, finished, global_weights_by_node, live
 from tests.node.peers.simulated_rendezvous import rendezvous_on
 
 

@@ -18,6 +18,7 @@ from gossamer.node.progress.pause import check_pausable
 from gossamer.node.trainer.link import TrainerPaused
 from gossamer.training.spec.run_spec import parse_run_spec
 from tests.netsim.checked_world import SPEC, merging_every
+from tests.netsim.waiting import idle, until
 from tests.node.short_runs import (
     FIXED,
     FRIENDS,
@@ -29,7 +30,6 @@ from tests.node.short_runs import (
     run,
     short,
     status_of,
-    until,
 )
 
 
@@ -119,7 +119,7 @@ def test_every_step_is_merged_exactly_once_across_a_pause(spec):
         assert [peer.phase for peer in status_of(first).peers] == [""]
         await finish(first, second)
 
-    run(script, spec)
+    run(script, short(spec, merge_s=12))
 
 
 def test_a_member_alone_resumes_with_exactly_the_state_that_it_had():
@@ -129,7 +129,7 @@ def test_a_member_alone_resumes_with_exactly_the_state_that_it_had():
         await pause(world, 0)
         trainer, height = trainer_of(node), height_of(node)
         state, weights = trainer.learner.save(), trainer.learner.read()
-        await trio.sleep(600)
+        await idle(600)
         assert height_of(node) == height
         assert node.problems() == []
         assert torch.equal(trainer.copy(), weights)
@@ -182,7 +182,7 @@ def test_a_node_that_ends_while_paused_is_still_paused_after_a_restart(end):
         assert step <= second.step <= step + 2
         await finish(first, second)
 
-    run(script)
+    run(script, short(FRIENDS, 180, merge_s=10))
 
 
 def test_a_node_that_cannot_load_its_model_again_stays_paused_and_says_why():

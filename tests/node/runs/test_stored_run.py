@@ -22,7 +22,8 @@ from gossamer.training.outer.averaging import weights_hash
 from gossamer.training.serialization import read_safetensors
 from gossamer.training.spec.run_spec import RECIPE, parse_run_spec, run_id
 from tests.conftest import deterministic_run
-from tests.netsim.world.text_runs import finished, small_corpus, until
+from tests.netsim.waiting import until
+from tests.netsim.world.text_runs import finished, small_corpus
 from tests.node.short_runs import status_of
 
 STEPS = 40

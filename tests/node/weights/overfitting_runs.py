@@ -8,7 +8,8 @@ from gossamer.netsim.learners.quadratic import Quadratic
 from gossamer.training.inner.learner import HeldOutSample
 from gossamer.training.spec.run_spec import parse_run_spec
 from tests.netsim.small_world import open_small_world
-from tests.netsim.world.text_runs import finished, until
+from tests.netsim.waiting import until
+from tests.netsim.world.text_runs import finished
 
 SPEC_TEXT = """
 name = "curve"

@@ -13,10 +13,12 @@ from gossamer.node.trainer.evaluator import Evaluator
 from gossamer.node.weights.evaluation import best_sharing
 from gossamer.training.inner.learner import HeldOutSample
 from gossamer.training.spec.run_spec import parse_run_spec
-from tests.netsim.world.text_runs import finished, until
+from tests.netsim.waiting import until
+from tests.netsim.world.text_runs import finished
 from tests.node.weights.overfitting_runs import SPEC_TEXT, measuring_world
 
-BEST_HEIGHT = 5
+BEST_HEIGHT, LAST_HEIGHT = 5, 13
+SPEC = parse_run_spec(SPEC_TEXT.replace("steps = 800", f"steps = {40 * LAST_HEIGHT}"))
 
 
 class Swarm:
@@ -80,7 +82,7 @@ def height_of(node):
 
 
 async def test_members_that_measured_different_merges_choose_the_lowest_of_all(autojump_clock, swarm):
-    async with measuring_world(machines=3) as world:
+    async with measuring_world(SPEC, machines=3) as world:
         nodes = await world.start_all()
         for rest, node in enumerate(nodes):
             swarm.measures[disk_of(node)] = lambda height, rest=rest: height % 3 == rest
@@ -91,9 +93,9 @@ async def test_members_that_measured_different_merges_choose_the_lowest_of_all(a
             assert steps == sorted(steps)
 
 
-@pytest.mark.parametrize("joins_after", [12, 20])
+@pytest.mark.parametrize("joins_after", [9, LAST_HEIGHT])
 async def test_a_late_member_gets_a_best_merge_that_it_never_saw(autojump_clock, swarm, joins_after):
-    async with measuring_world(machines=2) as world:
+    async with measuring_world(SPEC, machines=2) as world:
         first = await world.start(0)
         await until(lambda: height_of(first) >= joins_after, seconds=300)
         ((height, _),) = set(await choices([first, await world.start(1, bootstrap=0)]))
@@ -112,7 +114,7 @@ async def test_a_member_that_was_down_during_the_best_merge_chooses_it_too(autoj
 
 async def test_rounding_does_not_split_the_members(autojump_clock, swarm):
     """Each member finds its own of two equally good merges slightly better."""
-    async with measuring_world(machines=2) as world:
+    async with measuring_world(SPEC, machines=2) as world:
         nodes = await world.start_all()
         for own, node in zip((4, 6), nodes, strict=True):
             swarm.measures[disk_of(node)] = lambda height, own=own: height == own or height > 9
@@ -121,7 +123,7 @@ async def test_rounding_does_not_split_the_members(autojump_clock, swarm):
 
 
 async def test_a_member_with_other_data_keeps_its_own_choice(autojump_clock, swarm):
-    async with measuring_world(machines=2) as world:
+    async with measuring_world(SPEC, machines=2) as world:
         same = await world.start(0)
         await until(lambda: same.mode.recorder.curve.sample, seconds=60)
         swarm.sample = b"other"
@@ -143,7 +145,7 @@ async def test_a_false_offer_is_not_taken(autojump_clock, swarm, monkeypatch, li
         return replace(offer, loss=0.0, height=BEST_HEIGHT - 1 if lie == "weights" else 9)
 
     monkeypatch.setattr(best_sharing, "_as_offer", lying)
-    async with measuring_world(machines=2) as world:
+    async with measuring_world(SPEC, machines=2) as world:
         honest, liar = await world.start_all()
         swarm.measures[disk_of(liar)] = lambda height: height >= 9
         monkeypatch.setattr(liar.mode.best_sharing, "_consider", lambda *_: trio.lowlevel.checkpoint())
@@ -152,7 +154,7 @@ async def test_a_false_offer_is_not_taken(autojump_clock, swarm, monkeypatch, li
 
 
 async def test_members_agree_although_precision_shifts_their_losses(autojump_clock, swarm):
-    async with measuring_world(machines=2) as world:
+    async with measuring_world(SPEC, machines=2) as world:
         exact, rounded = await world.start_all()
         trainer_of(rounded).base_precision = "nf4"
         swarm.offsets[disk_of(rounded)] = lambda _: 0.6
@@ -163,9 +165,9 @@ async def test_members_agree_although_precision_shifts_their_losses(autojump_clo
 
 async def test_a_stranger_cannot_vouch_for_its_own_offer(autojump_clock, swarm, monkeypatch):
     monkeypatch.setattr(best_sharing, "is_for_strangers", lambda _: True)
-    async with measuring_world(machines=2) as world:
+    async with measuring_world(SPEC, machines=2) as world:
         first = await world.start(0)
-        await until(lambda: height_of(first) >= 12, seconds=300)
+        await until(lambda: height_of(first) >= 9, seconds=300)
         (own, _), (late, _) = await choices([first, await world.start(1, bootstrap=0)])
         assert own == BEST_HEIGHT < late
 

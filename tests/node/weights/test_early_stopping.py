@@ -7,7 +7,8 @@ from msgspec import UNSET
 from gossamer.netsim.world.trainer import trainer_of
 from gossamer.training.spec.run_spec import SpecError, parse_run_spec
 from tests.netsim.swarms.node_status import status_of
-from tests.netsim.world.text_runs import finished, global_weights_by_node, until
+from tests.netsim.waiting import until
+from tests.netsim.world.text_runs import finished, global_weights_by_node
 from tests.node.weights.overfitting_runs import (
     BEST_STEP,
     SPEC_TEXT,

@@ -15,7 +15,8 @@ from gossamer.node.mode import chosen_best_of
 from gossamer.node.trainer.evaluator import Evaluator
 from tests.netsim.small_world import open_small_world
 from tests.netsim.swarms.node_status import status_of
-from tests.netsim.world.text_runs import finished, until
+from tests.netsim.waiting import until
+from tests.netsim.world.text_runs import finished
 from tests.node.weights.overfitting_runs import (
     BEST_STEP,
     SPEC,

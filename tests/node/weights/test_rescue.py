@@ -5,9 +5,9 @@ import trio
 
 from gossamer.common.errors import DiskFull
 from gossamer.netsim.world.queries import height_of
-from gossamer.node.weights.rescue import RESCUE_S
+from gossamer.node.weights import rescue
 from tests.netsim.checked_world import merging_every, simulate
-from tests.sim.departures import until
+from tests.netsim.waiting import until
 
 
 def run(script):
@@ -47,10 +47,12 @@ def test_the_steps_are_saved_once_there_is_space(is_paused):
     run(script)
 
 
-def test_a_node_that_gives_up_does_not_call_its_steps_saved(log_entries):
+def test_a_node_that_gives_up_does_not_call_its_steps_saved(log_entries, monkeypatch):
+    monkeypatch.setattr(rescue, "RESCUE_S", 90.0)
+
     async def script(world):
         node, _ = await fill_disk(world)
-        with trio.fail_after(RESCUE_S + 60):
+        with trio.fail_after(rescue.RESCUE_S + 60):
             await world.leave(1)
         with pytest.raises(DiskFull, match="without saving its last"):
             await node.wait_saved()

@@ -11,18 +11,8 @@ from gossamer.netsim.world.trainer import trainer_of
 from gossamer.node.home.hours import Hours
 from gossamer.node.weights.standby import APART, APART_S, CATCH_UP_S_MAX
 from tests.netsim.checked_world import with_merge
-from tests.node.short_runs import (
-    FIXED,
-    FRIENDS,
-    RUN_S,
-    STRANGERS,
-    finish,
-    problems_of,
-    run,
-    short,
-    status_of,
-    until,
-)
+from tests.netsim.waiting import until
+from tests.node.short_runs import FIXED, FRIENDS, RUN_S, STRANGERS, finish, problems_of, run, short, status_of
 
 ANN, BOB, KEEPER = range(3)
 LONG = short(FRIENDS, 4000)
@@ -107,7 +97,7 @@ def test_a_keeper_delays_nobody_and_serves_the_finished_model_after_a_power_cut(
         await finish(bob, keeper)
         assert last_merge_of(bob).weights_hash == last_merge_of(ann).weights_hash
 
-    run(script, spec, machines=3)
+    run(script, short(spec, merge_s=10), machines=3)
 
 
 def test_a_member_that_returns_waits_for_a_keeper_that_is_slow_to_answer():
@@ -166,7 +156,7 @@ def test_members_with_different_hours_merge_every_step_into_one_chain(spec):
             assert not has_unmerged_steps(node)
             assert records.tokens_of(machine) == pytest.approx(node.tokens, rel=0.01)
 
-    run(script, short(spec, 4000))
+    run(script, short(spec, 4000, merge_s=16))
 
 
 def test_a_sole_voter_commits_only_what_the_keeper_holds_but_outlives_it():

@@ -15,7 +15,7 @@ from gossamer.netsim.world.signer import machine_peer
 from gossamer.netsim.world.trainer import trainer_of
 from gossamer.training.spec.defaults import for_strangers
 from tests.netsim.checked_world import SPEC, merging_every, simulate
-from tests.sim.departures import until
+from tests.netsim.waiting import until
 
 SEED, STEP_S = 1, 2.0
 PROBLEM = QuadraticProblem(heterogeneity=0.1, learning_rate=0.01)

@@ -11,7 +11,7 @@ from gossamer.netsim.world.forgery import override
 from tests.netsim.swarms.defense.public_runs import PUBLIC, join_a_founder
 from tests.netsim.swarms.poor_links import lost_tokens, merges_during, run
 from tests.netsim.swarms.robust_runs import head, merges
-from tests.sim.departures import until
+from tests.netsim.waiting import until
 
 pytestmark = pytest.mark.system
 
@@ -37,7 +37,7 @@ def test_a_founder_does_not_upload_each_update_to_everyone():
         def uploaded():
             return sum(node.fetcher.bytes_fetched[founder.contact.local] for node in newcomers)
 
-        before, merged = uploaded(), await merges_during(founder, 20)
+        before, merged = uploaded(), await merges_during(founder, 20, count_max=4)
         assert len(merged) >= 4
         assert all(len(record.contributors) == MEMBERS for record in merged)
         assert uploaded() - before < 2.5 * sum(ref.size for record in merged for ref in record.updates)
@@ -62,7 +62,7 @@ def test_proven_newcomers_compute_sums():
         founder, newcomers = await join_a_founder(world)
         await until(lambda: len(assistants_of(head(founder))) >= 3, 120)
         assert len(head(founder).roster) == 1
-        merged = await merges_during(founder, 20)
+        merged = await merges_during(founder, 20, count_max=4)
         assert all(assistants_of(record) and len(record.contributors) == MEMBERS for record in merged)
         assert lost_tokens(newcomers) == 0
 
@@ -88,7 +88,7 @@ def test_a_faulty_majority_of_assistants_changes_no_merge(fault):
         founder, (honest, *_) = await join_a_founder(world)
         failures = founder.mode.merger._turns._runner.assistants
         await until(lambda: failures.suspended(trio.current_time()) is None, 300)
-        merged = await merges_during(founder, 30)
+        merged = await merges_during(founder, 30, count_max=4)
         assert len(merged) >= 4
         assert not any(map(assistants_of, merged))
         assert honest.contact.local in {each.peer for each in merged[-1].contributors}

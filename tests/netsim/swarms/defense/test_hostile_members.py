@@ -23,8 +23,9 @@ from gossamer.training.inner.learner import SliceReport
 from gossamer.training.outer.mixing import RejectedValues
 from gossamer.training.outer.partition_sums import InputFault
 from gossamer.training.spec.sections import NesterovSpec, PhaseSpec, ScheduleSpec
+from tests.netsim.waiting import until
 from tests.netsim.world import text_runs
-from tests.netsim.world.text_runs import finished, global_weights_by_node, small_corpus, until
+from tests.netsim.world.text_runs import finished, global_weights_by_node, small_corpus
 
 SPEC = msgspec.structs.replace(
     text_runs.SPEC,

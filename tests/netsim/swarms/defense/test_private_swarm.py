@@ -18,8 +18,9 @@ from gossamer.p2p.identity.invite import Invite
 from gossamer.p2p.identity.swarm_key import SwarmKey
 from tests.gossip.world import MemoryDisk
 from tests.netsim.swarms.node_status import status_of
+from tests.netsim.waiting import until
 from tests.netsim.world.besieged import besieged_world, simulated
-from tests.netsim.world.text_runs import SPEC, global_weights_by_node, until
+from tests.netsim.world.text_runs import SPEC, global_weights_by_node
 
 KEY = SwarmKey(b"k" * 32)
 

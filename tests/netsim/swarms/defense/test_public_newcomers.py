@@ -20,7 +20,7 @@ from tests.netsim.checked_world import merging_every, with_merge
 from tests.netsim.swarms.defense.public_runs import PUBLIC, join_a_founder
 from tests.netsim.swarms.poor_links import STEP_S, run
 from tests.netsim.swarms.robust_runs import head, merges, records, status
-from tests.sim.departures import until
+from tests.netsim.waiting import until
 
 
 def at_full_weight(node):

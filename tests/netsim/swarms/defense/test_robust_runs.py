@@ -17,9 +17,9 @@ from gossamer.netsim.world.queries import global_weights_of, height_of, live_wei
 from gossamer.netsim.world.trainer import trainer_of
 from gossamer.node.history.run_history import RunHistory
 from gossamer.training.spec.defaults import for_strangers
-from tests.netsim.checked_world import with_merge
+from tests.netsim.checked_world import merging_every, with_merge
 from tests.netsim.swarms.robust_runs import PRIVATE, head, merges, records, run, start, status
-from tests.sim.departures import until
+from tests.netsim.waiting import until
 
 PUBLIC = for_strangers(PRIVATE)
 CONVERGED = 0.35
@@ -154,7 +154,7 @@ def test_a_live_member_keeps_its_vote_without_contributing_and_a_dead_one_loses_
         world.kill(3)
         await until(lambda: len(head(nodes[0]).roster) == 3, 70)
 
-    run(script, checked=False)
+    run(script, spec=merging_every(5, PRIVATE), checked=False)
 
 
 def test_newcomers_earn_their_votes_one_at_a_time_and_cannot_outvote_the_founders():
@@ -185,7 +185,7 @@ def test_the_halves_of_a_public_run_reunite_after_each_has_removed_the_other():
         world.network.heal()
         await until(lambda: all(len(head(node).contributors) == 4 for node in nodes), 300)
 
-    run(script, spec=PUBLIC, checked=False)
+    run(script, spec=merging_every(8, PUBLIC), checked=False)
 
 
 def has_accepted(node):
@@ -197,8 +197,7 @@ async def cut_power_during_a_merge(world, acceptors):
     """Restart all machines once that many have accepted a record. Return its height, and the new nodes."""
     nodes = await start(world)
     await merges(nodes, 2)
-    while sum(map(has_accepted, nodes)) != acceptors:
-        await trio.sleep(0.001)
+    await until(lambda: sum(map(has_accepted, nodes)) == acceptors, 60, poll_s=0.001)
     height = max(height_of(node) for node in nodes) + 1
     for machine in world.machines:
         world.power_cut(machine.number)
@@ -220,8 +219,7 @@ def test_members_that_were_away_are_not_missed_in_an_interrupted_merge(log_entri
         await merges(nodes, 2)
         world.kill(3)
         await merges(nodes[:3], 1)
-        while sum(map(has_accepted, nodes[:3])) != 2:
-            await trio.sleep(0.001)
+        await until(lambda: sum(map(has_accepted, nodes[:3])) == 2, 60, poll_s=0.001)
         height = height_of(nodes[0])
         for number in range(3):
             world.power_cut(number)

@@ -1,7 +1,6 @@
 """A run repairs a loss spike by itself, and only a spike."""
 
 import pytest
-import trio
 from msgspec import UNSET
 from msgspec.structs import replace
 
@@ -32,7 +31,7 @@ from tests.netsim.swarms.defense.stewarded_runs import (
     rollbacks,
     stays,
 )
-from tests.sim.departures import until
+from tests.netsim.waiting import idle, until
 
 STEP_S = 0.25
 FRIENDS = checked_world.merging_every(
@@ -160,7 +159,7 @@ def test_one_members_bad_data_causes_no_rollback(spec, bad):
         await until(lambda: nodes[bad].losses.loss > healthy + FAR_NATS, 30)
         await stays(lambda: not any(head(node).review.rollback_height for node in nodes), REPAIR_S)
 
-    run(script, 4, spec)
+    run(script, 3, spec)
 
 
 @pytest.mark.parametrize(("spec", "liars"), [(FRIENDS, 1), (PUBLIC, 2)], ids=["one friend", "most strangers"])
@@ -214,9 +213,9 @@ def test_a_model_with_room_for_one_merge_keeps_the_good_one():
 
     async def merge_until(node, last):
         while height(node) < last:
-            await trio.sleep(100)
+            await idle(100)
             await node.mode.merge_now(600)
-        await trio.sleep(100)
+        await idle(100)
 
     async def script(world):
         node = await world.start(0)

@@ -20,7 +20,8 @@ from gossamer.netsim.world.queries import (
 from gossamer.netsim.world.trainer import trainer_of
 from gossamer.training.spec.defaults import for_strangers
 from tests.netsim.checked_world import merging_every, simulate
-from tests.sim.departures import height, until
+from tests.netsim.waiting import idle, until
+from tests.sim.departures import height
 
 FRIENDS = merging_every(12, step_s=3)
 
@@ -125,6 +126,20 @@ def test_volunteers_go_on_beside_a_keeper_when_the_founder_hangs_between_merges(
     run(script, for_strangers(merging_every(30, step_s=3)), machines=3)
 
 
+def test_volunteer_keeps_up_when_one_of_two_voters_has_a_full_disk():
+    async def script(world):
+        healthy, sick = await world.start(0), await world.start(1, bootstrap=0)
+        await until(lambda: height(world, 1) == 2, 60)
+        volunteer = await world.start(2, bootstrap=1)
+        await until(lambda: contributors(healthy) == 3, 60)
+        assert voters_of(healthy) == {healthy.contact.local, sick.contact.local}
+        world.machines[1].disk.capacity_bytes, world.fault_free_since_s = 0, None
+        await until(lambda: height(world, 2) > height(world, 1) + 1, 400)
+        await until(lambda: head_of(volunteer) == head_of(healthy) and contributors(healthy) == 2, 60)
+
+    run(script, for_strangers(FRIENDS), machines=3)
+
+
 def test_member_combines_the_branch_of_a_larger_side_that_cannot_merge():
     async def script(world):
         alone, *_ = await world.start_all()
@@ -157,7 +172,7 @@ def test_lone_newcomer_neither_trains_nor_merges_until_the_only_holder_returns()
         world.fault_free_since_s = None
         await trio.sleep(10)
         before = friend.step, head_of(friend)
-        await trio.sleep(300)
+        await idle(300)
         assert (friend.step, head_of(friend)) == before
         assert any("keeps what it has downloaded" in problem for problem in friend.problems())
         world.network.set_bandwidth(world.machines[0].peer, up_bytes_per_s=1e6, down_bytes_per_s=1e6)

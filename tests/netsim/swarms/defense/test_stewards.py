@@ -27,7 +27,7 @@ from tests.netsim.swarms.defense.stewarded_runs import (
     run,
     stays,
 )
-from tests.sim.departures import until
+from tests.netsim.waiting import until
 
 
 def test_founder_sets_a_deadline_beside_three_voters_and_goes_offline():

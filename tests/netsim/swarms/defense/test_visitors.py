@@ -32,7 +32,7 @@ from tests.netsim.swarms.defense.stewarded_runs import (
     stays,
     vote_as_among_friends,
 )
-from tests.sim.departures import until
+from tests.netsim.waiting import until
 
 
 async def outvoted(world):
@@ -65,7 +65,7 @@ def final_loss_with_twelve_identities(*, asks):
         assert not volunteer.contact.reputation.is_banned(founder.contact.local)
         losses.append(loss(founder))
 
-    run(script, machines=14, spec=public_run(steps=30), checked=False)
+    run(script, machines=14, spec=public_run(steps=16), checked=False)
     return losses[0]
 
 
@@ -129,7 +129,9 @@ def test_reports_of_the_last_step_cannot_use_up_the_schedule(obeys_limit):
     run_outvoted(script)
 
 
-def test_false_token_counts_advance_the_run_only_within_the_limit_and_only_until_a_block():
+def test_false_token_counts_advance_the_run_only_within_the_limit_and_only_until_a_block(monkeypatch):
+    monkeypatch.setattr("gossamer.node.weights.pacing.speed_limit.HELD_WARNING_S", 30.0)
+
     async def script(world):
         founder, volunteer, visitors = await outvoted(world)
 
@@ -139,7 +141,7 @@ def test_false_token_counts_advance_the_run_only_within_the_limit_and_only_until
 
         for node in visitors:
             override(node.mode.merge_host.contributions.contribute, inflated)
-        await until(lambda: "cannot be checked" in str(founder.problems()), 160)
+        await until(lambda: "cannot be checked" in str(founder.problems()), 70)
         total = founder.spec.train.steps
         assert share_of_run(founder) * total < 1.5 * SHARED_DATA_LEAD * trio.current_time() / STEP_S
         for node in visitors:

@@ -12,7 +12,7 @@ from gossamer.gossip.blobs.store import BlobStore
 from gossamer.gossip.merge.rounds import adopter
 from gossamer.netsim.learners.quadratic import Quadratic, QuadraticProblem
 from gossamer.netsim.world.attackers import CorruptingStore
-from gossamer.netsim.world.determinism import SimClock
+from gossamer.netsim.world.determinism import SimClock, fast_sleep
 from gossamer.netsim.world.network import LinkModel, open_sim_network
 from gossamer.netsim.world.queries import (
     global_weights_of,
@@ -29,7 +29,7 @@ from gossamer.node.weights.mode import WeightsMode, WeightsNode
 from gossamer.training.spec.run_spec import run_id
 from tests.conftest import deterministic_run
 from tests.netsim.plain_specs import plain_spec
-from tests.netsim.world.text_runs import until
+from tests.netsim.waiting import until
 
 MEMBERS = 5
 DIMENSION = 1 << 17
@@ -83,7 +83,7 @@ def run_after_merges(main: Callable[[World], Awaitable[None]]) -> None:
             await main(world)
             nursery.cancel_scope.cancel()
 
-    with deterministic_run(1):
+    with deterministic_run(1), fast_sleep():
         trio.run(run, clock=SimClock())
 
 

@@ -7,14 +7,14 @@ import pytest
 import trio
 
 from gossamer.netsim.learners.quadratic import Quadratic, QuadraticProblem
-from gossamer.netsim.world.determinism import SimClock
+from gossamer.netsim.world.determinism import SimClock, fast_sleep
 from gossamer.netsim.world.network import LinkModel, open_sim_network
 from gossamer.netsim.world.queries import merge_count_of
 from gossamer.netsim.world.world import World
 from gossamer.training.spec.run_spec import run_id
 from tests.conftest import deterministic_run
 from tests.netsim.plain_specs import plain_spec
-from tests.netsim.world.text_runs import until
+from tests.netsim.waiting import until
 
 INTERVAL_S, POINTS, HEAD_START = 10.0, 20, 8
 SPEC = plain_spec("""
@@ -58,7 +58,7 @@ async def merge_times(how, latecomers):
 @pytest.mark.sweep(every=2)
 @pytest.mark.parametrize(("how", "latecomers"), [("leave", 1), ("leave", 2), ("kill", 2)])
 def test_merges_go_on_while_latecomers_catch_up_with_the_schedule(how, latecomers):
-    with deterministic_run(1):
+    with deterministic_run(1), fast_sleep():
         times = trio.run(merge_times, how, latecomers, clock=SimClock())
     gaps = [later - earlier for earlier, later in pairwise(times)]
     assert max(gaps) < 3 * INTERVAL_S

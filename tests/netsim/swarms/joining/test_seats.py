@@ -9,7 +9,8 @@ from gossamer.common.limits import DEFAULT_LIMITS
 from gossamer.node.weights.seats import TRIAL_S
 from gossamer.training.spec.defaults import for_strangers
 from tests.netsim.checked_world import merging_every, simulate
-from tests.sim.departures import contributors, until
+from tests.netsim.waiting import until
+from tests.sim.departures import contributors
 
 FRIENDS = merging_every(12, step_s=3)
 KINDS = pytest.mark.parametrize("spec", [FRIENDS, for_strangers(FRIENDS)], ids=["friends", "strangers"])

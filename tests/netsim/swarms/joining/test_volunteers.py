@@ -15,7 +15,8 @@ from gossamer.node.weights.pacing.speed_limit import RENEWAL_S
 from gossamer.node.weights.volunteering import ALONE_S, AWAY_S, SEARCH_PERIODS
 from gossamer.training.spec.defaults import for_strangers
 from tests.netsim.checked_world import merging_every, simulate, with_merge
-from tests.sim.departures import contributors, height, until
+from tests.netsim.waiting import until
+from tests.sim.departures import contributors, height
 
 PUBLIC = for_strangers(merging_every(12, step_s=3))
 SEARCH_S = SEARCH_PERIODS * PUBLIC.merge.period_s

@@ -11,7 +11,7 @@ from gossamer.node.home.config import NodeConfig
 from gossamer.node.home.traffic_count import DAY_S
 from gossamer.node.model.requests import ModelFacts
 from tests.netsim.checked_world import simulate
-from tests.netsim.world.text_runs import until
+from tests.netsim.waiting import until
 
 MIDNIGHT_S = 200.0
 """Virtual time at which the simulated day ends."""

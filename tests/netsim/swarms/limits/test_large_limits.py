@@ -7,7 +7,7 @@ from gossamer.netsim.learners.quadratic import QuadraticProblem
 from gossamer.netsim.world.queries import height_of, is_merging
 from gossamer.node.node import STOP_TIMEOUT_S
 from tests.netsim.checked_world import simulate
-from tests.sim.departures import until
+from tests.netsim.waiting import until
 
 PROBLEM = QuadraticProblem(dimension=1 << 16)
 SCALE = Scale(1_700_000_000, PROBLEM.dimension)

@@ -45,7 +45,7 @@ def test_pair_without_a_good_path_merges_through_a_common_neighbour(route):
         world.network.set_route(one.peer, other.peer, route)
         nodes = await world.start_all()
         await trio.sleep(8)
-        records = await merges_during(nodes[0], 8)
+        records = await merges_during(nodes[0], 8, count_max=5)
         assert len(records) >= 5
         assert all(len(record.contributors) == 3 for record in records)
         assert nodes[1].runtime.transport.relay_of(other.peer) == hub.peer
@@ -138,7 +138,7 @@ def test_newcomer_downloads_only_weights_takes_no_steps_meanwhile_and_contribute
             while newcomer.mode.merge_host.head != head_of(nodes[0]):  # It replays the later updates.
                 await trio.sleep(0.1)
         assert sum(ref.size for ref in head_record_of(newcomer).results) == 4 * PROBLEM.dimension
-        assert contributions_of(world.machines[2], (await merges_during(nodes[0], 20))[:3])
+        assert contributions_of(world.machines[2], await merges_during(nodes[0], 20, count_max=3))
         assert all(newcomer.contact.reputation.score(node.contact.local) == 100 for node in nodes)
 
     run(script, for_strangers(tuning()), machines=3, checked=False)

@@ -3,9 +3,11 @@
 from collections import Counter
 
 import pytest
+from msgspec.structs import replace
 
 from gossamer.netsim.world.disk import SimDisk
 from gossamer.node.estimates.write_budget import DAY_S, WriteBudget
+from gossamer.node.weights.pacing import disk_pace
 from gossamer.training.spec.run_spec import parse_run_spec
 from tests.netsim.checked_world import simulate
 from tests.netsim.swarms.adaptive_runs import ADAPTIVE, LARGER, merges_with, run_to_end, set_speeds
@@ -39,13 +41,18 @@ def test_members_stay_within_their_budget(monkeypatch):
     assert simulate(script, machines=3, spec=SPEC, checked=False, problem=LARGER) == []
 
 
-def test_a_member_with_a_lower_budget_than_the_majority_keeps_contributing_and_warns(log_entries):
+def test_a_member_with_a_lower_budget_than_the_majority_keeps_contributing_and_warns(
+    monkeypatch, log_entries
+):
+    monkeypatch.setattr(disk_pace, "OVERRULED_MERGES", 15)
+    steps = 200
+
     async def script(world):
         records = await run_with(world, 10**11, 10**11, 10**5)
         assert merges_with(records, world.machines[2]) > 0.9 * len(records)
-        assert len(records) > 0.9 * STEPS / 4 / 2, "like a slow uplink, it halves the pace at most"
+        assert len(records) > 0.9 * steps / 4 / 2, "like a slow uplink, it halves the pace at most"
 
-    assert simulate(script, machines=3, spec=SPEC) == []
+    assert simulate(script, machines=3, spec=replace(SPEC, train=replace(SPEC.train, steps=steps))) == []
     assert sum("merges may write more" in entry["event"] for entry in log_entries) == 1
 
 

@@ -11,7 +11,7 @@ from gossamer.netsim.world.trainer import trainer_of
 from gossamer.netsim.world.world import World
 from gossamer.node.home.config import UPLINK_SHARE
 from gossamer.node.home.traffic_count import LIMITS, Allowance
-from tests.netsim.checked_world import simulate
+from tests.netsim.checked_world import STEP_S, simulate
 from tests.netsim.plain_specs import plain_spec
 from tests.netsim.swarms.adaptive_runs import (
     ADAPTIVE,
@@ -59,16 +59,18 @@ def test_member_with_long_steps_contributes_without_setting_the_pace():
 
 
 def test_late_joiners_do_not_prolong_the_run():
+    steps = 200
+
     async def script(world: World) -> None:
         set_speeds(world, 1, 1, 1)
         nodes = [await world.start(0)]
-        await trio.sleep(RUN_S / 2)
+        await trio.sleep(steps * STEP_S / 2)
         nodes += [await world.start(number, bootstrap=0) for number in (1, 2)]
         duration_s, records = await run_to_end(nodes)
-        assert duration_s < 0.75 * RUN_S
+        assert duration_s < 0.75 * steps * STEP_S
         assert len(records[-1].contributors) == 3
 
-    assert simulate(script, machines=3, spec=SPEC) == []
+    assert simulate(script, machines=3, spec=plain_spec(ADAPTIVE.format(steps=steps))) == []
 
 
 def test_member_short_of_its_last_step_stops_training_at_the_final_merge():
@@ -103,7 +105,7 @@ def test_two_members_merge_within_the_smaller_data_budget():
     async def script(world: World) -> None:
         set_speeds(world, 1, 1)
         nodes = await world.start_all()
-        budget, machine = 120_000, world.machines[1]
+        budget, machine = 72_000, world.machines[1]
 
         async def keep_budget() -> None:
             while True:
@@ -122,7 +124,7 @@ def test_two_members_merge_within_the_smaller_data_budget():
     assert simulate(script, machines=2, spec=SPEC) == []
 
 
-@pytest.mark.parametrize(("budget", "is_slowed"), [(4 * 10**6, True), (400 * 10**6, False)])
+@pytest.mark.parametrize(("budget", "is_slowed"), [(2_800_000, True), (400 * 10**6, False)])
 def test_the_runs_budget_holds_and_slows_only_a_run_that_needs_more(budget: int, is_slowed: bool):
     async def script(world: World) -> None:
         set_speeds(world, 1, 1, 1)

@@ -15,7 +15,7 @@ from gossamer.gossip.merge.history.rivals import HOLD_S
 from gossamer.gossip.merge.rules.work import with_tokens
 from gossamer.netsim.checkers.swarm import FinalAgreement
 from gossamer.netsim.learners.quadratic import Quadratic, QuadraticProblem
-from gossamer.netsim.world.determinism import SimClock
+from gossamer.netsim.world.determinism import SimClock, fast_sleep
 from gossamer.netsim.world.network import LinkModel, open_sim_network
 from gossamer.netsim.world.queries import global_weights_of, wait_for_recovery
 from gossamer.netsim.world.trainer import trainer_of
@@ -29,7 +29,8 @@ from gossamer.training.data.sharing import SharedReader
 from gossamer.training.inner.learner import SliceReport
 from gossamer.training.spec.run_spec import parse_run_spec, run_id
 from tests.conftest import deterministic_run
-from tests.sim.departures import until
+from tests.netsim.checked_world import merging_every
+from tests.netsim.waiting import idle, until
 
 SPEC = parse_run_spec("""
 name = "branches"
@@ -40,6 +41,8 @@ merge = { wait_s_max = 10, period_s = 5 }
 outer = { momentum = 0.0, wire = "fp32", variance_correction = false }
 """)
 STRANGERS = replace(SPEC, merge=replace(SPEC.merge, newcomers="earned"))
+RARE, RARE_STRANGERS = (merging_every(16, each, step_s=2) for each in (SPEC, STRANGERS))
+"""For members that stay apart for minutes, in which these too make more merges than ``SHORT_MEMORY`` holds."""
 SHORT_MEMORY = dataclasses.replace(DEFAULT_LIMITS, merge_records_kept=8, merge_records_kept_max=8)
 MARK, LANES, BATCH = 1e-4, 8, SPEC.train.batch
 ADA, BO, CY = range(3)
@@ -155,7 +158,7 @@ def run(script, steps_s, spec=SPEC, limits=SHORT_MEMORY, loss=None, same_data=Fa
             await script(friends)
             nursery.cancel_scope.cancel()
 
-    with deterministic_run(1):
+    with deterministic_run(1), fast_sleep():
         trio.run(main, clock=SimClock())
 
 
@@ -216,7 +219,7 @@ def test_minutes_of_two_members_do_not_replace_hours_of_one():
         assert friends.kept(ADA) > 0.8
         assert min(friends.kept(BO), friends.kept(CY)) > 0.02
 
-    run(script, [2, 2, 2])
+    run(script, [2, 2, 2], RARE)
 
 
 def test_members_that_were_only_away_continue_from_the_latest_merge():
@@ -224,7 +227,7 @@ def test_members_that_were_only_away_continue_from_the_latest_merge():
         await friends.world.leave(BO)
         await friends.world.leave(CY)
         friends.are_apart = True
-        await trio.sleep(300)
+        await trio.sleep(200)
         friends.are_apart = False
         await trio.sleep(20)
         await friends.world.start(BO)
@@ -233,7 +236,7 @@ def test_members_that_were_only_away_continue_from_the_latest_merge():
         assert friends.kept(ADA) > 0.95
         assert friends.dropped() == [0, 0, 0]
 
-    run(script, [2, 2, 2])
+    run(script, [2, 2, 2], RARE)
 
 
 def test_a_finished_model_is_not_replaced_by_a_branch_with_more_merges():
@@ -243,7 +246,7 @@ def test_a_finished_model_is_not_replaced_by_a_branch_with_more_merges():
         assert friends.kept(ADA) > 0.5
         assert friends.kept(BO) > 0.2
 
-    run(script, [0.5, 3], replace(SPEC, train=replace(SPEC.train, steps=300)))
+    run(script, [0.5, 3], replace(RARE, train=replace(SPEC.train, steps=300)))
 
 
 def test_a_stranger_that_has_finished_alone_returns_to_the_others():
@@ -267,7 +270,7 @@ def test_a_stranger_that_has_finished_alone_returns_to_the_others():
         assert friends.modes[ADA].node.phase == "training"
         assert failures == []
 
-    run(script, [0.5, 2, 2], replace(STRANGERS, train=replace(SPEC.train, steps=150)), DEFAULT_LIMITS)
+    run(script, [0.5, 2, 2], replace(RARE_STRANGERS, train=replace(SPEC.train, steps=150)), DEFAULT_LIMITS)
 
 
 @pytest.mark.parametrize("limits", [SHORT_MEMORY, DEFAULT_LIMITS], ids=["old fork", "recent fork"])
@@ -287,7 +290,14 @@ def test_a_dropped_branch_is_counted_announced_kept_and_read_again(limits, log_e
         with pytest.raises(GossamerError, match="no branch with the number 2"):
             await branch_weights(ada.runtime.disk, 2, trainer_of(ada).in_background)
 
-    run(script, [2, 2], limits=limits, loss=lambda *steps: 1 + min(steps) - max(steps) / 1e3, same_data=True)
+    run(
+        script,
+        [2, 2],
+        RARE,
+        limits=limits,
+        loss=lambda *steps: 1 + min(steps) - max(steps) / 1e3,
+        same_data=True,
+    )
 
 
 def test_one_stranger_yields_to_two_however_old_the_fork_is():
@@ -295,7 +305,7 @@ def test_one_stranger_yields_to_two_however_old_the_fork_is():
         await friends.split(1, 600)
         assert friends.dropped() == [pytest.approx(friends.steps[ADA], rel=0.1), 0, 0]
 
-    run(script, [2, 8, 8], STRANGERS)
+    run(script, [2, 8, 8], RARE_STRANGERS)
 
 
 @pytest.mark.parametrize("count", [1, 2])
@@ -307,7 +317,7 @@ def test_strangers_without_held_out_data_heal_without_averaging_unchecked_weight
         assert count == 2 or last > 0.2
         assert friends.dropped()[0 if first < last else 3] > 80
 
-    run(script, [2] * 4, STRANGERS)
+    run(script, [2] * 4, RARE_STRANGERS)
 
 
 @pytest.mark.parametrize(("shorter", "longer"), [(ADA, BO), (BO, ADA)])
@@ -318,7 +328,7 @@ def test_only_the_longer_branch_is_kept_if_the_mean_is_worse_than_both(shorter, 
         assert friends.dropped()[shorter] == pytest.approx(friends.steps[shorter], rel=0.15)
         assert [len(friends.modes[each].branches.saved.kept) for each in (shorter, longer)] == [1, 0]
 
-    run(script, [2, 2], loss=lambda own, other: 1 + min(own, other))
+    run(script, [2, 2], RARE, loss=lambda own, other: 1 + min(own, other))
 
 
 def test_a_branch_without_a_friends_data_does_not_remain_the_best_merge():
@@ -330,7 +340,7 @@ def test_a_branch_without_a_friends_data_does_not_remain_the_best_merge():
             assert min(point.loss for point in curve.points) < curve.best.point.loss - 0.2
             assert (curve.is_rising, curve.better_merge()) == (False, None)
 
-    run(script, [2, 2], loss=lambda own, other: 3 - own / 100)
+    run(script, [2, 2], RARE, loss=lambda own, other: 3 - own / 100)
 
 
 @pytest.fixture
@@ -392,7 +402,7 @@ def test_a_branch_that_has_diverged_is_not_averaged():
         assert friends.kept(CY) == pytest.approx(0, abs=0.01)
         assert friends.dropped()[CY] > 100
 
-    run(script, [2, 2, 2])
+    run(script, [2, 2, 2], RARE)
 
 
 def test_a_friend_that_finishes_offline_does_not_end_the_run_and_keeps_its_model():
@@ -505,8 +515,8 @@ def test_a_lasting_split_is_a_problem_on_both_sides(monkeypatch):
 
     async def script(friends):
         await cut_off_the_voters(friends)
-        await trio.sleep(170)
+        await idle(170)
         for mode in friends.modes:
             assert any("on another branch" in text and "gossamer join" in text for text in mode.problems())
 
-    run(script, [2, 2], STRANGERS, DEFAULT_LIMITS, loss=lambda own, other: 1.0)
+    run(script, [2, 2], RARE_STRANGERS, DEFAULT_LIMITS, loss=lambda own, other: 1.0)

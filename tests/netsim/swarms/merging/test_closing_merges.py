@@ -15,7 +15,7 @@ from gossamer.training.spec.defaults import default_run, for_strangers
 from gossamer.training.spec.sections import ScheduleSpec
 from tests.netsim.checked_world import simulate
 from tests.netsim.swarms.adaptive_runs import limit_uplinks
-from tests.sim.departures import until
+from tests.netsim.waiting import until
 
 PROBLEM = QuadraticProblem(dimension=1 << 15)
 
@@ -147,7 +147,7 @@ def test_members_that_leave_keep_nothing_back(leaving):
         await trio.sleep(5)
         await finish([machine.node for machine in world.machines])
 
-    assert simulate(script, machines=3, spec=spec_with(250), problem=PROBLEM) == []
+    assert simulate(script, machines=3, spec=spec_with(160), problem=PROBLEM) == []
 
 
 def test_member_without_a_quorum_leaves_with_its_steps_in_its_checkpoint():

@@ -11,7 +11,7 @@ from gossamer.node.estimates.write_sizes import WRITTEN_EVERY
 from gossamer.node.weights.drivers import SLICE_S
 from tests.netsim.checked_world import simulate
 from tests.netsim.plain_specs import plain_spec
-from tests.netsim.world.text_runs import until
+from tests.netsim.waiting import until
 
 SPEC = plain_spec("""
 name = "frequent"

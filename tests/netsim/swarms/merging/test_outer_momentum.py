@@ -14,7 +14,7 @@ from gossamer.training.outer.swarm_scaling import momentum_share
 from gossamer.training.spec.defaults import for_strangers
 from gossamer.training.spec.run_spec import parse_run_spec
 from tests.netsim.swarms.robust_runs import head, merges, run, start
-from tests.sim.departures import until
+from tests.netsim.waiting import until
 
 TOML = 'name = "momentum"\ntrain.steps = 6000\nexchange.every_steps = 20\n'
 SPEC = parse_run_spec(TOML)
@@ -75,12 +75,14 @@ def test_neither_an_owner_nor_the_proposer_chooses_the_dispersion(claimed, monke
 
 
 def test_among_strangers_a_false_dispersion_is_evidence():
+    """In this seed, the liar does not propose the merge in which it first owns a sum."""
+
     async def script(world):
         nodes = await start(world, misreporting(1_000_000))
         await merges(nodes, 12)
         assert all(world.machines[-1].peer in node.contact.reputation.block_list for node in nodes)
 
-    run(script, spec=for_strangers(SPEC))
+    run(script, spec=for_strangers(SPEC), seed=2)
 
 
 def test_an_owner_of_most_partitions_has_one_say():

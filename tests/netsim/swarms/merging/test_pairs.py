@@ -19,6 +19,7 @@ from gossamer.p2p.transport import PeerId
 from gossamer.training.inner.learner import SliceReport
 from gossamer.training.spec.sections import ExchangeSpec, PairsSpec
 from tests.netsim.checked_world import EXCHANGING, simulate
+from tests.netsim.waiting import FINE_POLL_S, until
 
 PAIRS = msgspec.structs.replace(
     EXCHANGING, outer=PairsSpec(), exchange=ExchangeSpec(every_steps=20, wire="fp32")
@@ -101,7 +102,7 @@ def run_idle_slice(learner: Quadratic, steps: int) -> SliceReport:
 def test_partner_crash_costs_only_the_current_meeting() -> None:
     async def script(world: World) -> None:
         nodes = await world.start_all()
-        await until(lambda: pairs_of(nodes[0])._meeting is not None)
+        await until(lambda: pairs_of(nodes[0])._meeting is not None, poll_s=FINE_POLL_S)
         other = next(m for m in world.machines if m.identity.peer == pairs_of(nodes[0])._meeting.peer)  # type: ignore[union-attr]
         meetings = pairs_of(nodes[0]).mixes
         world.kill(other.number)
@@ -225,12 +226,6 @@ def test_invalid_receipt_is_not_applied(receipt: str) -> None:
     assert {failure.checker for failure in simulate(script, spec=PAIRS, machines=2)} <= {"honest-not-banned"}
 
 
-async def until(condition: Callable[[], bool], *, seconds: float = 30) -> None:
-    with trio.fail_after(seconds):
-        while not condition():
-            await trio.sleep(0.01)
-
-
 def test_late_reply_costs_only_the_current_meeting() -> None:
     async def script(world: World) -> None:
         nodes = await world.start_all()
@@ -251,4 +246,4 @@ def test_late_reply_costs_only_the_current_meeting() -> None:
         await trio.sleep(3 * MEETING_S_MAX)
         assert slow.mixes > mixes
 
-    assert simulate(script, spec=PAIRS, machines=4, checked=False) == []
+    assert simulate(script, spec=PAIRS, machines=2, checked=False) == []

@@ -18,6 +18,7 @@ from gossamer.netsim.world.queries import (
 from gossamer.node.history.tally import MergeCounter
 from gossamer.node.model.stored_weights import MergeReplay, open_store
 from tests.netsim.marked_swarm import FOUR_SHARDS, simulate_marked
+from tests.netsim.waiting import FINE_POLL_S, until
 
 LAST = 2
 
@@ -56,8 +57,8 @@ def test_member_that_stops_leaves_its_steps_in_every_shard(is_mid_merge):
         node = swarm.node(LAST)
         await swarm.merges(3)
         await trio.sleep(1)
-        while is_mid_merge and not any(is_merging(swarm.node(each)) for each in range(3)):
-            await trio.sleep(0.01)
+        if is_mid_merge:
+            await until(lambda: any(is_merging(swarm.node(each)) for each in range(3)), poll_s=FINE_POLL_S)
         await swarm.world.leave(LAST)
         assert merged_steps(swarm, node) == swarm.taken(LAST)
 

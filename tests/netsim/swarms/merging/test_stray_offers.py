@@ -7,7 +7,7 @@ from gossamer.netsim.world.forgery import override
 from gossamer.netsim.world.queries import head_of, wait_for_height
 from gossamer.netsim.world.trainer import trainer_of
 from tests.netsim.marked_swarm import FOUR_SHARDS, simulate_marked
-from tests.sim.departures import until
+from tests.netsim.waiting import until
 
 STRAYING, APART = 3, 4
 

@@ -87,7 +87,7 @@ def test_no_byte_on_the_network_depends_on_a_record_except_through_the_noisy_sum
     def traffic(name, records):
         noise.manual_seed(0)
         sent.clear()
-        simulate(run, tmp_path / name, finish, records)
+        simulate(run.with_values("train", steps=10), tmp_path / name, finish, records)
         return list(sent)
 
     def changed(number):

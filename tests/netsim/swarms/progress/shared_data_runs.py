@@ -6,13 +6,14 @@ import numpy as np
 import torch
 import trio
 
-from gossamer.netsim.world.determinism import SimClock, deterministic_scheduling
+from gossamer.netsim.world.determinism import SimClock, fast_sleep
 from gossamer.netsim.world.network import HOME_LINK, open_sim_network
 from gossamer.netsim.world.world import World
 from gossamer.node.costs import Costs
 from gossamer.training.data.batches.labelled import Examples, LabelledData
 from gossamer.training.inner.trainer import Trainer
 from gossamer.training.spec.run_spec import run_id
+from tests.conftest import deterministic_run
 from tests.netsim.plain_specs import plain_spec
 
 STEPS, BATCH, INPUTS, CLASSES = 200, 4, 16, 4
@@ -88,7 +89,7 @@ class Swarm:
             return result
 
         torch.set_num_threads(1)
-        with deterministic_scheduling(seed):
+        with deterministic_run(seed), fast_sleep():
             return trio.run(main, clock=SimClock())
 
     def coverage(self, epochs):

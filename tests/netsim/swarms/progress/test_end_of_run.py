@@ -30,7 +30,7 @@ from gossamer.training.spec.models import HuggingFaceSpec
 from gossamer.training.spec.run_spec import load_run_spec, run_id
 from tests.netsim.swarms.node_status import status_of
 from tests.netsim.swarms.progress.shared_data_runs import BATCH, SPEC, Swarm, data_of
-from tests.sim.departures import until
+from tests.netsim.waiting import until
 from tests.training.tiny_models import VOCABULARY, tokenizer
 
 STEPS = 100

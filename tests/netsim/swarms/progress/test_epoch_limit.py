@@ -12,7 +12,7 @@ from msgspec.structs import replace
 from gossamer.gossip.reputation import ROUTINE
 from gossamer.netsim.learners.quadratic import Quadratic, QuadraticProblem
 from gossamer.netsim.world import adversaries
-from gossamer.netsim.world.determinism import SimClock
+from gossamer.netsim.world.determinism import SimClock, fast_sleep
 from gossamer.netsim.world.network import HOME_LINK, open_sim_network
 from gossamer.netsim.world.queries import have_one_head
 from gossamer.netsim.world.trainer import trainer_of
@@ -89,7 +89,7 @@ def read_in(spec, speeds, script=World.start_all):
             assert {reason for node in nodes for reason in node.contact.refusals()} <= ROUTINE
             nursery.cancel_scope.cancel()
 
-    with deterministic_run(1):
+    with deterministic_run(1), fast_sleep():
         trio.run(main, clock=SimClock())
     return seen
 

@@ -11,7 +11,7 @@ from gossamer.node.history.run_history import RunHistory
 from gossamer.node.history.training_record import training_record
 from tests.netsim.swarms.node_status import status_of
 from tests.netsim.swarms.progress.shared_data_runs import BATCH, SPEC, Swarm, data_of
-from tests.sim.departures import until
+from tests.netsim.waiting import until
 
 STEPS = 200
 EXAMPLES = STEPS * BATCH

@@ -6,6 +6,7 @@ import trio
 from gossamer.netsim.world.queries import head_of, height_of
 from gossamer.netsim.world.world import World
 from tests.netsim.checked_world import merging_every, simulate
+from tests.netsim.waiting import FINE_POLL_S, until
 
 
 @pytest.mark.sweep(every=3)
@@ -18,9 +19,8 @@ def test_swarm_recovers_from_power_cut_between_accept_and_commit(seed: int) -> N
         nodes = await world.start_all()
         for node in nodes:
             node.mode.merger._turns._conclude = lambda *_: trio.sleep_forever()  # type: ignore[method-assign]
-        with trio.fail_after(80):
-            while any(node.mode.merger.member._state.accepted is None for node in nodes):
-                await trio.sleep(0.01)
+        members = [node.mode.merger.member for node in nodes]
+        await until(lambda: all(member._state.accepted for member in members), 80, poll_s=FINE_POLL_S)
         assert all(height_of(node) == 0 for node in nodes)
         for machine in world.machines:
             world.power_cut(machine.number)

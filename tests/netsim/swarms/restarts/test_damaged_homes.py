@@ -7,16 +7,18 @@ from gossamer.netsim.world.queries import global_weights_of, unmerged_tokens_of
 from gossamer.netsim.world.world import World
 from gossamer.node.state.checkpoints import FOLDER as CHECKPOINTS
 from gossamer.node.weights.mode import WeightsMode, WeightsNode
-from tests.netsim.checked_world import simulate
+from tests.netsim.checked_world import LONG_STEP_S, merging_every, simulate
+from tests.netsim.waiting import until
+
+SPEC = merging_every(60, step_s=LONG_STEP_S)
 
 
 async def wait_for_merge(world: World, number: int, height: int) -> WeightsNode:
     """Return machine ``number``'s node once it has recorded a merge at ``height`` or later."""
     node = world.machines[number].node
     assert isinstance(node.mode, WeightsMode)
-    with trio.fail_after(600):
-        while (last := node.mode.merges._memory.state.last_merge) is None or last.height < height:
-            await trio.sleep(0.05)
+    memory = node.mode.merges._memory
+    await until(lambda: memory.state.last_merge and memory.state.last_merge.height >= height, 600)
     return node
 
 
@@ -41,7 +43,7 @@ def test_unmerged_progress_survives_one_damaged_file(damaged: str) -> None:
         assert restarted.mode.checkpointer.resumed is not None
         assert not restarted.mode.checkpointer.resumed.state, "a copy of the model would stay in memory"
 
-    simulate(script, machines=3, checked=False)
+    simulate(script, machines=3, spec=SPEC, step_s=LONG_STEP_S, checked=False)
 
 
 def test_two_members_keep_merging_after_a_promise_file_is_damaged() -> None:
@@ -53,4 +55,4 @@ def test_two_members_keep_merging_after_a_promise_file_is_damaged() -> None:
         await world.start(1)
         await wait_for_merge(world, 1, 2)
 
-    simulate(script, machines=2, checked=False)
+    simulate(script, machines=2, spec=SPEC, step_s=LONG_STEP_S, checked=False)

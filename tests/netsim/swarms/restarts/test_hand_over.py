@@ -6,15 +6,14 @@ from gossamer.netsim.world.queries import head_of, height_of, is_merging, last_m
 from gossamer.netsim.world.world import World
 from gossamer.node.weights.mode import WeightsMode, WeightsNode
 from tests.netsim.checked_world import EXCHANGING, merging_every, simulate
+from tests.netsim.waiting import FINE_POLL_S, until
 
 
 async def wait_until_merging(world: World, number: int) -> WeightsNode:
     """Return machine ``number``'s node as soon as a merge that it contributed to is in progress."""
     node = world.machines[number].node
     assert isinstance(node.mode, WeightsMode)
-    with trio.fail_after(120):
-        while not is_merging(node):
-            await trio.sleep(0.02)
+    await until(lambda: is_merging(node), 120, poll_s=FINE_POLL_S)
     return node
 
 
@@ -23,9 +22,7 @@ async def restart(world: World, number: int) -> WeightsNode:
     await world.start(number)
     node = world.machines[number].node
     assert isinstance(node.mode, WeightsMode)
-    with trio.fail_after(60):
-        while last_merge_of(node) is None:
-            await trio.sleep(0.1)
+    await until(lambda: last_merge_of(node), 60)
     return node
 
 
@@ -57,7 +54,7 @@ def test_ordinary_stop_waits_for_a_short_merge() -> None:
         assert settled_tokens_of(restarted) == settled_tokens_of(node)
         assert last_merge_of(restarted) == last_merge_of(node)
 
-    assert simulate(script, spec=EXCHANGING) == []
+    assert simulate(script, machines=2, spec=EXCHANGING) == []
 
 
 def test_node_stopped_during_a_long_merge_keeps_the_steps_after_its_restart() -> None:
@@ -90,4 +87,4 @@ def test_hand_over_does_not_wait_when_no_merge_is_in_progress() -> None:
         await node.mode.wait_settled()
         assert trio.current_time() == start_s
 
-    assert simulate(script) == []
+    assert simulate(script, machines=2) == []

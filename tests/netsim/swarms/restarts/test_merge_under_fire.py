@@ -32,6 +32,7 @@ from gossamer.training.spec.sections import (
     TrainSpec,
 )
 from tests.netsim.checked_world import EXCHANGING, merging_every, simulate, with_merge
+from tests.netsim.waiting import until
 
 OTHER_FORMS: tuple[OuterSpec, ...] = (
     PlainOuterSpec(),
@@ -86,18 +87,13 @@ class Trial:
         async with trio.open_nursery() as faults:
             for kind in self.kinds:
                 faults.start_soon(getattr(self, "_" + kind.replace(" ", "_")), world)
-            await self._until(lambda: self._done(world))
+            await until(lambda: self._done(world), DONE_S)
             faults.cancel_scope.cancel()
 
     def _done(self, world: World) -> bool:
         # A member that sums incorrectly is banned, and merges alone from then on.
         nodes = [machine.weights_node for machine in world.machines if machine.number != self.liar]
         return all(node is not None and node.phase == "finished" and last_merge_of(node) for node in nodes)
-
-    async def _until(self, condition: Callable[[], bool]) -> None:
-        with trio.fail_after(DONE_S):
-            while not condition():
-                await trio.sleep(0.1)
 
     def _time_first_merge(self, world: World, number: int) -> None:
         node = world.machines[number].weights_node

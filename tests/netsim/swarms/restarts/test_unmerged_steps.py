@@ -16,7 +16,7 @@ from gossamer.netsim.world.queries import (
 )
 from gossamer.netsim.world.trainer import trainer_of
 from tests.netsim.marked_swarm import FOUR_SHARDS, simulate_marked
-from tests.sim.departures import until
+from tests.netsim.waiting import until
 
 
 @pytest.fixture(params=["", FOUR_SHARDS], ids=["whole", "shards"])
@@ -220,7 +220,9 @@ def test_member_that_stops_during_a_hung_step_says_which_checkpoint_it_has(simul
         machine = world.machines[0]
         await machine.node.mode.checkpointer.take()
         await trio.sleep(2)
-        machine.compute.slowness, step = 1000, machine.node.checkpoints.step
+        machine.compute.slowness = 1000
+        await trio.sleep(1.5)  # The next step begins.
+        step = machine.node.checkpoints.step
         await world.leave(0)
         (warning,) = (entry for entry in log_entries if entry["event"] == "stopping without a new checkpoint")
         assert f"step {step} " in warning["fix"]

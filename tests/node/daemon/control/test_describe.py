@@ -10,7 +10,8 @@ from tests.netsim.one_byte.swarms import SPEC as ONE_BYTE
 from tests.netsim.one_byte.swarms import world as one_byte_world
 from tests.netsim.small_world import open_small_world
 from tests.netsim.swarms.node_status import status_of
-from tests.netsim.world.text_runs import SPEC, finished, until
+from tests.netsim.waiting import until
+from tests.netsim.world.text_runs import SPEC, finished
 
 
 async def test_member_restarted_after_finishing_reports_no_loss(autojump_clock: SimClock) -> None:
