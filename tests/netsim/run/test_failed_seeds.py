@@ -1,79 +1,44 @@
-"""Campaign seeds that once failed still pass."""
+"""Campaign seeds that once failed still pass.
+
+A whole world is expensive. A seed is ``slow`` only if a small test, named beside it, stages the same situation.
+"""
 
 import pytest
 
 from gossamer.netsim.plan.registry import load_scenario, with_changes
 from gossamer.netsim.run.runner import run_seed
 
-CAMPAIGN = with_changes(
-    load_scenario("users-swarm-test"), {"members.founder_leaves": 0, "members.all_off": 0}
+CAMPAIGN = load_scenario("users-swarm-test")
+WITH_FOUNDER = with_changes(CAMPAIGN, {"members.founder_leaves": 0, "members.all_off": 0})
+
+
+def case(seed, situation, *, staged_in=None, scenario=WITH_FOUNDER):
+    marks = pytest.mark.slow if staged_in else ()
+    return pytest.param(scenario, seed, id=situation.replace(" ", "-"), marks=marks)
+
+
+@pytest.mark.parametrize(
+    ("scenario", "seed"),
+    [
+        case(64183, "proposers compete during long evaluations"),
+        case(65005, "a large model restarts from an old checkpoint", staged_in="test_unmerged_steps"),
+        case(65046, "a slow proposer refuses the next turn"),
+        case(65069, "a member trains on while an earlier offer is merged", staged_in="test_unmerged_steps"),
+        case(66022, "volunteers lag behind a voter with a full disk", staged_in="test_stalls"),
+        case(66023, "a keeper has a full disk", staged_in="test_stalls"),
+        case(140011, "only another branch has merged an offer", staged_in="test_stray_offers"),
+        case(140038, "an earlier offer weighs as much as a final one", staged_in="test_progress"),
+        case(150022, "a flipped bit destroys a lone member's merge"),
+        case(150045, "a member restarts while a merge has no quorum", staged_in="test_unmerged_steps"),
+        case(150082, "an owner's residual holds rounding errors", staged_in="test_partition_sums"),
+        case(159049, "an offer is repeated after a fork", staged_in="test_stray_offers"),
+        case(170055, "one shard has kept dropped steps", staged_in="test_rare_situations"),
+        case(170057, "a member's only merge is damaged", staged_in="test_rare_situations"),
+        case(190028, "a member gives up its head", scenario=CAMPAIGN),
+        case(200027, "a branch passes an absent share's part", staged_in="test_shares", scenario=CAMPAIGN),
+        case(202084, "the power fails during encoding", staged_in="test_rare_situations", scenario=CAMPAIGN),
+        case(202085, "two voters' devices hang", staged_in="test_rare_situations", scenario=CAMPAIGN),
+    ],
 )
-"""The worlds in which these seeds failed."""
-SEEDS = {
-    65005: "a large model restarts from an old checkpoint",
-    65069: "a member trains on while an earlier offer is merged",
-    66022: "volunteers lag behind a voter with a full disk",
-    65046: "a slow proposer refuses the next turn",
-    64183: "proposers compete during long evaluations",
-    66023: "a keeper has a full disk",
-}
-
-
-def failures_of(seed):
-    return run_seed(CAMPAIGN, seed, emit=lambda line: None).failures
-
-
-@pytest.mark.parametrize("seed", SEEDS, ids=[text.replace(" ", "-") for text in SEEDS.values()])
-def test_seed_passes(seed):
-    assert failures_of(seed) == []
-
-
-def test_an_earlier_offer_is_not_mistaken_for_a_final_one_of_equal_weight():
-    assert failures_of(140038) == []
-
-
-def test_a_member_alone_merges_again_after_a_flipped_bit_has_destroyed_its_merge():
-    assert failures_of(150022) == []
-
-
-def test_a_restarted_member_awaits_its_weights_although_the_next_merge_has_no_quorum():
-    assert failures_of(150045) == []
-
-
-def test_an_owners_rounding_errors_do_not_hold_back_its_later_steps():
-    assert failures_of(150082) == []
-
-
-@pytest.mark.sweep
-@pytest.mark.parametrize("seed", [140011, 159049])
-def test_an_offer_that_only_another_branch_has_merged_counts_once(seed):
-    assert failures_of(seed) == []
-
-
-def test_a_member_whose_only_merge_is_damaged_offers_its_weights_to_the_first_round():
-    assert failures_of(170057) == []
-
-
-@pytest.mark.system
-def test_dropped_steps_that_one_shard_has_kept_count_in_part():
-    assert failures_of(170055) == []
-
-
-@pytest.mark.system
-def test_merges_go_on_after_a_branch_has_passed_the_part_that_is_left_to_an_absent_share():
-    assert run_seed(load_scenario("users-swarm-test"), 200027, emit=lambda line: None).failures == []
-
-
-@pytest.mark.system
-def test_a_member_that_left_its_branch_for_weights_that_never_arrive_loses_no_step():
-    assert run_seed(load_scenario("users-swarm-test"), 190028, emit=lambda line: None).failures == []
-
-
-@pytest.mark.system
-def test_a_power_cut_while_a_member_encodes_repeats_no_step():
-    assert run_seed(load_scenario("users-swarm-test"), 202084, emit=lambda line: None).failures == []
-
-
-@pytest.mark.system
-def test_two_voters_whose_devices_hang_together_heal_their_fork():
-    assert run_seed(load_scenario("users-swarm-test"), 202085, emit=lambda line: None).failures == []
+def test_seed_passes(scenario, seed):
+    assert run_seed(scenario, seed, emit=lambda line: None).failures == []

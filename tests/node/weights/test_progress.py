@@ -10,6 +10,7 @@ import pytest
 from gossamer.gossip.merge.rules.blob_sizes import Precision
 from gossamer.node.weights.merging.adoption import Base, MovePlanner, OwnMerge, ShardMove, Slot
 from gossamer.node.weights.merging.progress import LEFT_OUT_MAX, UnmergedProgress
+from gossamer.node.weights.merging.values import PendingContribution
 
 KEPT = ShardMove(is_replaced=False)
 
@@ -237,6 +238,22 @@ def test_progress_that_was_never_offered_is_kept_although_another_branch_counts_
     base.work[0].tokens, other.work[0].tokens = 1, 36
     planner = MovePlanner("us", member.shape, Base(b"1", base, state="held"), [], True, lambda _: None)
     assert planner.plan(other) == [KEPT] * 4
+
+
+@pytest.mark.parametrize(("moved", "subtracted"), [([1], "first"), ([0, 1], "second")])
+def test_of_two_offers_of_equal_weight_only_a_merge_of_the_whole_model_has_the_second(moved, subtracted):
+    member = Member(0, 2)
+    offers = {
+        name: PendingContribution(name, (range(8), range(8)), False, Precision.USUAL)
+        for name in ("second", "first")
+    }
+    slots = [Slot(b"0", offer) for offer in offers.values()]
+    weight = offers["first"].weight_in(moved, member.shape.shards)
+    record = member.record(1, [SimpleNamespace(peer="us", moved=moved, weight=weight)])
+    planner = MovePlanner(
+        "us", member.shape, Base(b"0", member.chain[0], "held"), slots, True, lambda _: None
+    )
+    assert planner.plan(record)[1].subtracted is offers[subtracted]
 
 
 def test_replaced_and_rejected_tokens_are_discarded():

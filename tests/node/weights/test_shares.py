@@ -82,6 +82,20 @@ def test_no_stream_of_claims_holds_a_public_run(seed):
     assert steps <= 3.5 * STEPS
 
 
+def test_merges_go_on_after_a_branch_has_passed_the_part_that_is_left_to_an_absent_share():
+    pace = SharePace(SPEC, KnownShares(lambda: 0.0))
+
+    def progress_at(step, merged_step, *others):
+        median, readings = MemberProgress(step, STEPS, 1.0), [reading("own", step, 1.0), *others]
+        pace.advance(median, readings=readings, merged_step=merged_step, own_step=step, now_s=step)
+        return pace.limit(median).step
+
+    progress_at(10, 0, reading("other", 5, 0.5))
+    assert progress_at(50, 0) < 30
+    assert progress_at(60, 60) == 60
+    assert progress_at(70, 60) == 65
+
+
 def test_share_of_a_small_data_set_is_one_epoch():
     readings = [reading("large", 0, 1.0, sequences=10_000), reading("small", 0, 1.0, sequences=20)]
     assert [share.steps_left for share in shares_of(readings, steps=STEPS, batch=1)] == [STEPS, 20]
