@@ -61,8 +61,11 @@ def preload():
     for module in (*own_modules(), *LIBRARIES):
         with contextlib.suppress(ImportError):  # Some are optional, only for Windows, or plain C libraries.
             importlib.import_module(module)
+    from transformers.conversion_mapping import get_checkpoint_conversion_mapping
+
     parser = typer.main.get_command(sys.modules["gossamer.cli.main"].app)
     parser.make_context("gossamer", ["version"])  # Parsing imports more on first use.
+    get_checkpoint_conversion_mapping("llama")  # The first call compiles a thousand patterns.
     inspect.stack()  # torchrun calls this, and the first call resolves the path of every module.
     for finalizer in list(weakref.finalize._registry):
         finalizer.atexit = False  # Otherwise every process would unregister torch's operators when it exits.
