@@ -70,7 +70,7 @@ def status_when(ask, process, condition, home="home"):
     while not (Home.at(Path(home)).control_socket.exists() and condition(status := ask("status", home=home))):
         assert process.poll() is None, LOG.read_text()[-1000:]
         assert time.perf_counter() < end_s, LOG.read_text()[-1000:]
-        time.sleep(0.2)
+        time.sleep(0.3)
     return status
 
 

@@ -9,7 +9,6 @@ import contextlib
 import ctypes
 import gc
 import importlib.util
-import inspect
 import os
 import pkgutil
 import runpy
@@ -44,7 +43,7 @@ LIBRARIES = (
     "transformers.models.llama.modeling_llama",
     "transformers.utils.chat_template_utils",
 )
-"""Those that Gossamer imports on first use."""
+"""Libraries that Gossamer or torchrun would import on first use."""
 SYS_PIDFD_OPEN = 434
 """Portable builds of Python lack ``os.pidfd_open``."""
 
@@ -55,18 +54,24 @@ def own_modules():
         yield from (each.name for each in pkgutil.walk_packages(package.__path__, f"{package.__name__}."))
 
 
+def warm_up():
+    from torch.distributed.elastic.rendezvous import dynamic_rendezvous
+    from transformers.conversion_mapping import get_checkpoint_conversion_mapping
+
+    parser = typer.main.get_command(sys.modules["gossamer.cli.main"].app)
+    parser.make_context("gossamer", ["version"])  # Parsing imports more on first use.
+    get_checkpoint_conversion_mapping("llama")  # The first call compiles a thousand patterns.
+    # To label each of its events, torchrun would search all modules.
+    dynamic_rendezvous.get_method_name = lambda *_: ""
+
+
 def preload():
     gc.disable()
     disable_hub_kernels()
     for module in (*own_modules(), *LIBRARIES):
         with contextlib.suppress(ImportError):  # Some are optional, only for Windows, or plain C libraries.
             importlib.import_module(module)
-    from transformers.conversion_mapping import get_checkpoint_conversion_mapping
-
-    parser = typer.main.get_command(sys.modules["gossamer.cli.main"].app)
-    parser.make_context("gossamer", ["version"])  # Parsing imports more on first use.
-    get_checkpoint_conversion_mapping("llama")  # The first call compiles a thousand patterns.
-    inspect.stack()  # torchrun calls this, and the first call resolves the path of every module.
+    warm_up()
     for finalizer in list(weakref.finalize._registry):
         finalizer.atexit = False  # Otherwise every process would unregister torch's operators when it exits.
     gc.freeze()
