@@ -29,6 +29,10 @@ SYSTEM_FOLDERS = $(shell cat tests/system_folders.txt)
 ONLY_SYSTEM = $(SYSTEM_FOLDERS) $(shell grep -rl --include 'test_*.py' '^pytestmark = .*mark\.system' tests)
 UNIT = -n $(WORKERS) --dist worksteal tests $(ONLY_SYSTEM:%=--ignore %) -m "not system and not slow"
 SYSTEM_FILES = $(sort $(shell find $(SYSTEM_FOLDERS) -name 'test_*.py') $(shell grep -rlE --include 'test_*.py' 'mark\.(system|sweep)' tests))
+# A file runs in one worker, so the longest start first.
+LONGEST = closed_runs differential_privacy stored_0_6_0 stewards late_join testnet real_size failed_seeds
+LONGEST_FILES = $(foreach name,$(LONGEST),%/test_$(name).py)
+first = $(filter $(LONGEST_FILES),$1) $(filter-out $(LONGEST_FILES),$1)
 PROCESS_FILES = $(filter tests/process/% tests/loop/% tests/compatibility/%,$(SYSTEM_FILES))
 SYSTEM = --dist loadfile --no-loadscope-reorder -m "system and not slow"
 
@@ -120,11 +124,11 @@ unit: $(READY)
 
 # Each test starts several nodes, so only three run at a time. The tests of one file may share a swarm.
 processes: $(READY)
-	$(PYTEST) -n 3 $(SYSTEM) $(PROCESS_FILES)
+	$(PYTEST) -n 3 $(SYSTEM) $(call first,$(PROCESS_FILES))
 
 # These never wait, so they fill the cores while real nodes do. They also have no real timeouts to miss.
 simulations: $(READY)
-	nice -n 5 env $(PYTEST) -n 2 $(SYSTEM) $(filter-out $(PROCESS_FILES),$(SYSTEM_FILES))
+	nice -n 5 env $(PYTEST) -n 2 $(SYSTEM) $(call first,$(filter-out $(PROCESS_FILES),$(SYSTEM_FILES)))
 
 # The stand-in device replaces torch's accelerator for a whole process, so its tests get their own.
 stand-in: $(READY)
