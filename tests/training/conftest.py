@@ -9,6 +9,7 @@ from hypothesis import settings
 from gossamer.training.data.batches.corpus import Corpus
 from gossamer.training.data.batches.labelled import Examples, LabelledData
 from gossamer.training.inner.trainer import Trainer
+from gossamer.training.models import huggingface
 from gossamer.training.spec.models import MlpSpec
 from gossamer.training.spec.run_spec import RunSpec, parse_run_spec, run_id
 
@@ -92,3 +93,9 @@ def make_trainer(corpus: Corpus, labelled: LabelledData) -> Callable[..., Traine
 @pytest.fixture
 def trainer(make_trainer: Callable[..., Trainer], spec: RunSpec) -> Trainer:
     return make_trainer(spec)
+
+
+@pytest.fixture
+def unshared_skeletons(monkeypatch):
+    """For a test that changes how models are built."""
+    monkeypatch.setattr(huggingface, "skeleton_of", huggingface.skeleton_of.__wrapped__)

@@ -149,6 +149,7 @@ def test_model_on_meta_exports_the_same_tensors(tmp_path: Path, section: str) ->
     torch.testing.assert_close(ours, theirs, atol=0, rtol=0)
 
 
+@pytest.mark.usefixtures("unshared_skeletons")
 def test_integer_buffers_are_loaded(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Some MoE models store a table that assigns tokens to experts."""
     initialize = transformers.GPT2LMHeadModel.post_init

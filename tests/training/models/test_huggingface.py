@@ -12,7 +12,6 @@ import pytest
 import torch
 from safetensors.torch import load_file, save_file
 
-from gossamer.training.models import huggingface
 from gossamer.training.models.definition.extras import INSTALL
 from gossamer.training.models.formats.base_weights import base_from_bytes, base_to_bytes
 from gossamer.training.models.huggingface import LAYERS_MAX
@@ -302,11 +301,11 @@ def test_model_that_differs_from_the_spec_is_rejected(tmp_path: Path) -> None:
         pretrained.check(parameters=parameters, context=POSITIONS + 1)
 
 
+@pytest.mark.usefixtures("unshared_skeletons")
 def test_missing_library_error_gives_the_install_command(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     save_model(tmp_path)
-    huggingface.skeleton_of.cache_clear()
     monkeypatch.setitem(sys.modules, "transformers", None)
     pretrained = Pretrained.read(tmp_path)
     with pytest.raises(PretrainedError, match="not installed") as caught:

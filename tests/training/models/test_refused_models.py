@@ -85,6 +85,7 @@ def test_damaged_model_error_has_a_fix(
     assert helps in refused.value.fix
 
 
+@pytest.mark.usefixtures("unshared_skeletons")
 def test_missing_optional_library_is_named(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Gemma 3n's vision tower needs timm, and transformers' message begins with an empty line."""
     save_model(tmp_path)

@@ -98,6 +98,7 @@ def test_the_self_test_allows_for_layers_that_text_skips(tmp_path):
 
 
 @pytest.mark.parametrize("link", ["scaled", "modified in place", "skip connection"])
+@pytest.mark.usefixtures("unshared_skeletons")
 def test_layers_that_are_not_a_chain_get_a_pass_for_each_micro_batch(run, monkeypatch, log_entries, link):
     initialize = transformers.LlamaModel.post_init
 
