@@ -23,6 +23,7 @@ from gossamer.gossip.blobs.fetcher import BlobFetcher
 from gossamer.gossip.blobs.server import BlobServer
 from gossamer.gossip.blobs.store import BlobStore
 from gossamer.gossip.disk import Disk
+from gossamer.gossip.membership.agent import with_device
 from gossamer.gossip.membership.members import HEARTBEAT_S_MIN, heartbeat_interval_s
 from gossamer.gossip.membership.messages import Heartbeat
 from gossamer.gossip.membership.states import PAUSED, SEATLESS, is_paused
@@ -116,6 +117,7 @@ class Node[M: Mode]:
         """True if another process continues from this node's checkpoint at once."""
         self.is_held = False
         self.lacks_seat = False
+        self.get_device_kind: Callable[[], str] = str
         self.changed = ChangeNotifier()
         """Notified whenever training may be able to continue, or the run may have finished."""
         self.pause = Pause(runtime, options, self.changed)
@@ -273,7 +275,7 @@ class Node[M: Mode]:
     def _heartbeat(self) -> Heartbeat:
         common = Heartbeat(
             addresses=self._addresses(),
-            agent=self.options.agent,
+            agent=with_device(self.options.agent, self.get_device_kind()),
             step=self.step,
             steps_total=self.spec.train.steps,
             steps_per_s=self.steps_per_s,

@@ -528,6 +528,10 @@ class PeerStatus(msgspec.Struct, frozen=True, kw_only=True):
     in_merges: MemberStanding | None = None
     """None unless the run sets ``merge.robust``."""
     bytes_pulled: int
+    device: str = ""
+    """The kind of its device. This and the next two are by its own report, and empty or 0 if it gives none."""
+    version: str = ""
+    tokens_per_s: float = 0.0
     tokens: int = 0
     """The bytes, tokens or examples that the member has trained on, by its own report."""
     merges_contributed: int | None = None
@@ -814,8 +818,8 @@ def number_text(value: float) -> str:
     return f"{value:.4f}" if not value or 1e-3 <= abs(value) < 1e6 else f"{value:.2e}"
 
 
-def speed_text(status: NodeStatus) -> str:
-    speed = status.tokens_per_s
+def speed_text(status: NodeStatus, peer: PeerStatus | None = None) -> str:
+    speed = (peer or status).tokens_per_s
     return f"{speed:{'.2g' if speed < 10 else ',.0f'}} {status.unit}s/s"
 
 

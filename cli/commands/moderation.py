@@ -8,8 +8,14 @@ from rich.text import Text
 
 from gossamer.cli.common import CommandContext, command
 from gossamer.cli.views.contributions import contributions_table
-from gossamer.cli.views.moderation import block_text, blocks_of, held_against_lines, rollback_text
-from gossamer.cli.views.status import peers_table
+from gossamer.cli.views.moderation import (
+    block_text,
+    blocks_of,
+    held_against_lines,
+    newcomer_lines,
+    rollback_text,
+)
+from gossamer.cli.views.status import machines_table, peers_table
 from gossamer.common.errors import GossamerError
 from gossamer.gossip.presence.names import member_label
 from gossamer.node.status import NodeStatus, cannot_roll_back
@@ -25,13 +31,17 @@ Peer = Annotated[
 
 @command(peers_app, is_default=True)
 def peers(common: CommandContext) -> None:
-    """List the known members with their progress, their contributions, and what is held against them."""
+    """List the members with their progress, device, speed, version and contributions, and what is held against them."""
     current = _status(common)
     table = peers_table(current.peers, current.newcomers, steps_total=current.steps_total)
     contributions = current.contributions
     has_former = contributions is not None and contributions.member_count > 1
     empty = "no other members are online" if has_former else "no other members are known yet"
     parts: list[RenderableType] = [table if table.row_count else empty]
+    if current.peers:
+        parts += ["", "machines, by their own reports:", machines_table(current)]
+    if lines := newcomer_lines(current):
+        parts += ["", "new or returning members, without a vote so far:", *map(Text, lines)]
     if lines := held_against_lines(current):
         parts += ["", "held against members:", *map(Text, lines)]
     if contributions is not None:

@@ -6,6 +6,7 @@ import trio
 from gossamer.cli.common import CommandContext
 from gossamer.cli.custom_runs import custom_spec
 from gossamer.common.system.access import PRIVATE
+from gossamer.gossip.membership.agent import VISIBLE
 from gossamer.gossip.stewards.stewardship import FILE as DECISIONS
 from gossamer.node.daemon.monitoring.logs import announce, short_peer
 from gossamer.node.daemon.monitoring.terminal import TERMINAL
@@ -128,6 +129,7 @@ def print_joining(
         TERMINAL.show(
             [("name", f"others see you as {short_peer(peer)}; choose a name with --display-name NAME")]
         )
+    common.hint(f"visible   {VISIBLE}")
 
 
 def _recommend_keeper(common: CommandContext) -> None:

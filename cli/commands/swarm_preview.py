@@ -14,6 +14,7 @@ from gossamer.cli.inputs.swarm_lists import FoundSwarm
 from gossamer.cli.views.swarms import SwarmPreview, preview_text
 from gossamer.common.errors import GossamerError, PeerUnreachable
 from gossamer.common.formatting import format_bytes
+from gossamer.gossip.membership.agent import VISIBLE
 from gossamer.node.description.texts import one_line
 from gossamer.node.estimates.member_needs import Footprint, MemberNeeds
 from gossamer.node.home.config import NodeConfig
@@ -77,7 +78,7 @@ def confirm_joining(common: CommandContext, config: NodeConfig, swarm: FoundSwar
         common.warn(f"warning   cannot show this swarm, because {error.what}: {error.why}")
     else:
         sys.stderr.write(preview_text(preview, config, common.target.adapt) + "\n")
-    if not confirm("Join this swarm? Its members will see your IP address and what your node learns."):
+    if not confirm(f"Join this swarm? Its {VISIBLE}, and what your node learns."):
         raise GossamerError("the swarm was not joined", why="it was not confirmed")
 
 

@@ -44,12 +44,19 @@ def _standing_items(standing: MemberStanding | None) -> list[str]:
         items.append(
             f"{standing.rejected:,} of {total:,} contributions left out (agreement {standing.agreement:+.2f})"
         )
-    if standing.accepted_to_vote is not None:
-        weight = "full weight" if standing.full_weight else "reduced weight"
-        items.append(
-            f"{weight}, no vote yet: {standing.accepted} of {standing.accepted_to_vote} contributions accepted"
-        )
     return items
+
+
+def newcomer_lines(status: NodeStatus) -> list[str]:
+    """Return a line for each member that is earning its vote, which is nothing to hold against it."""
+    standings = {member_label(peer.peer, peer.name): peer.in_merges for peer in status.peers}
+    lines = []
+    for label, each in ({"this node": status.in_merges} | standings).items():
+        if each and (needed := each.accepted_to_vote):
+            state = f"{each.accepted} of {needed} contributions accepted"
+            state = state if each.accepted < needed else "has earned a vote, and waits for its turn"
+            lines.append(f"  {one_line(label)}: {'full' if each.full_weight else 'reduced'} weight; {state}")
+    return lines
 
 
 def _blocks_text(standing: MemberStanding) -> str:

@@ -134,6 +134,16 @@ def peers_table(
     return table
 
 
+def machines_table(status: NodeStatus) -> Table:
+    """Return what the other members report about their machines, the fastest first."""
+    table = plain_table("member", "device", "speed", "version", right=["speed"], overflow="fold")
+    for peer in sorted(status.peers, key=lambda peer: -peer.tokens_per_s):
+        speed = speed_text(status, peer) if peer.tokens_per_s else ""
+        cells = member_label(peer.peer, peer.name), peer.device, speed, peer.version
+        table.add_row(*(Text(cell or "-") for cell in cells))
+    return table
+
+
 def step_cell(step: int, total: int | None) -> str:
     """Format a step for a table, showing steps beyond ``total`` separately."""
     return f"{step:,}" if not total or step <= total else f"{total:,} +{step - total:,}"

@@ -125,6 +125,7 @@ class Heartbeat(GossipMessage, frozen=True, kw_only=True):
 
     addresses: Annotated[list[Address], Meta(max_length=8)]
     agent: Label
+    """The program, its version and the kind of its device, as in ``gossamer/0.8.0 (RTX 4090)``. It is only shown."""
     step: Count
     """Inner steps taken since the run began."""
     steps_total: Count

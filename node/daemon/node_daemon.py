@@ -263,6 +263,7 @@ async def _run(
     gc.freeze()
     trim_heap()
     lobby.attach(node)
+    node.get_device_kind = lambda: training.model.facts.shown_device
     recorder = await _open_recorder(context, node)
     measurements = await read_measurements(context.disk)
     results = ResultRecorder(node, training.model, recorder.history, measurements, config.measure)

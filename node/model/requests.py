@@ -22,6 +22,7 @@ class ModelFacts(msgspec.Struct, frozen=True, kw_only=True):
     """What the status and the log say about the model and the data. See ``NodeStatus``."""
 
     device: str
+    device_kind: str = ""
     parameters: int
     parameters_trained: int | None = None
     base_precision: str = ""
@@ -39,6 +40,11 @@ class ModelFacts(msgspec.Struct, frozen=True, kw_only=True):
     packs_documents: bool = True
     trained_tokens: tuple[str, ...] = ()
     unlearnable_tokens: tuple[str, ...] = ()
+
+    @property
+    def shown_device(self) -> str:
+        """What other members see. Only the built-in trainer reports more than the device's type."""
+        return self.device_kind or self.device.partition(":")[0].upper()
 
 
 def evaluation_reply(

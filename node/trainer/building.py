@@ -46,7 +46,7 @@ from gossamer.training.data.parsing.columns import Columns
 from gossamer.training.data.read_report import ReadReport
 from gossamer.training.data.shards.documents import FOLDER, ShardedData, is_sharded
 from gossamer.training.data.shards.sample import DataSample
-from gossamer.training.devices.selection import driver_name, resolve_device
+from gossamer.training.devices.selection import driver_name, kind_of, resolve_device
 from gossamer.training.inner.data_parallel import LeadingTrainer, RankError
 from gossamer.training.inner.language_task import LanguageTask, source_of
 from gossamer.training.inner.memory.memory_plan import MemoryPlan, smaller_weights_remedy
@@ -100,6 +100,12 @@ class TrainerBuilder:
     @property
     def ranks(self) -> int:
         return 1 + len(self._team.others)
+
+    @property
+    def device_kind(self) -> str:
+        device, unused = resolve_device(self._config.device), unused_gpu(self._config.device)
+        kind = kind_of(device) + (", GPU unused" if unused and unused.fix else "")
+        return f"{self.ranks} x {kind}" if self.ranks > 1 else kind
 
     @property
     def gpus(self) -> tuple[str, ...]:

@@ -266,7 +266,7 @@ class TrainerServer:
         facts = None
         if sequences is not None:
             facts = protocol.SequenceFacts(len(sequences), sequences.tokens, sequences.digest())
-        model = self._service.facts
+        model = msgspec.structs.replace(self._service.facts, device_kind=self._builder.device_kind)
         if self._builder.ranks > 1:
             model = msgspec.structs.replace(model, device=f"{self._builder.ranks} x {trainer.device.type}")
         forward_only = isinstance(trainer, SubspaceTrainer) and trainer.forward_only

@@ -58,6 +58,13 @@ def resolve_device(name: str) -> torch.device:
     return torch.device(name)
 
 
+def kind_of(device: torch.device) -> str:
+    """Return the model of a GPU, such as ``RTX 4090``, or else the type of the device."""
+    if device.type == "cuda":
+        return torch.cuda.get_device_name(device).removeprefix("NVIDIA ").removeprefix("GeForce ")
+    return "Apple GPU" if device.type == "mps" else device.type.upper()
+
+
 def driver_name(device: torch.device) -> str:
     """Return the UUID of an NVIDIA GPU, the PCI address of an AMD GPU, or an empty string for any other device.
 

@@ -10,6 +10,7 @@ from msgspec.structs import replace
 
 from gossamer.common.errors import AddressError
 from gossamer.gossip.discovery.own_addresses import OwnAddresses
+from gossamer.gossip.membership.agent import Agent
 from gossamer.gossip.membership.members import Member
 from gossamer.node.daemon.control.invites import (
     audience_of,
@@ -25,6 +26,8 @@ from gossamer.p2p.identity.invite import Invite
 from gossamer.p2p.identity.swarm_key import SwarmKey
 from gossamer.training.spec.models import describe_model
 from gossamer.training.spec.run_spec import RunSpec, canonical_bytes, run_id, spec_as_toml
+
+SPEED_MAX = 1e9
 
 
 def describe_contact(contact: Contact, name: str) -> NodeStatus:
@@ -65,7 +68,8 @@ def describe_contact(contact: Contact, name: str) -> NodeStatus:
 
 def describe_member(contact: Contact, member: Member, *, bytes_pulled: int = 0) -> PeerStatus:
     """Describe ``member`` as ``contact`` sees it. ``bytes_pulled`` counts the blob bytes fetched from it."""
-    beat = member.heartbeat
+    beat, agent = member.heartbeat, Agent.read(member.heartbeat.agent)
+    speed = beat.steps_per_s * beat.tokens / beat.step if beat.step and member.state == "alive" else 0.0
     return PeerStatus(
         peer=member.peer,
         state="banned" if contact.reputation.is_banned(member.peer) else member.state,
@@ -80,6 +84,9 @@ def describe_member(contact: Contact, member: Member, *, bytes_pulled: int = 0) 
         last_problem=contact.reputation.last_problem(member.peer),
         offences=contact.reputation.offences(member.peer),
         bytes_pulled=bytes_pulled,
+        device=agent.device,
+        version=agent.version,
+        tokens_per_s=min(speed, SPEED_MAX),
         tokens=beat.tokens,
         epsilon=None if beat.epsilon is UNSET else beat.epsilon,
     )

@@ -69,6 +69,8 @@ class Dot(msgspec.Struct, frozen=True, kw_only=True):
     """The last problem that other nodes had with it."""
     watched: bool = False
     alone: bool = False
+    device: str = ""
+    version: str = ""
     speed: float = 0.0
     sent: int = 0
     received: int = 0
@@ -295,6 +297,8 @@ def _dot(node: MonitoredNode) -> Dot:
         loss=status.loss,
         watched=True,
         alone=node.alone,
+        device=status.device,
+        version=status.version,
         speed=status.tokens_per_s if node.up else 0.0,
         sent=status.bytes_sent,
         received=status.bytes_received,
@@ -335,6 +339,9 @@ def _peer_dot(peer: PeerStatus) -> Dot:
         loss=peer.loss,
         heard_s_ago=round(peer.heard_s_ago, 1),
         problem=peer.last_problem,
+        device=peer.device,
+        version=peer.version,
+        speed=peer.tokens_per_s,
     )
 
 

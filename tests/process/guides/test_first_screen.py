@@ -94,6 +94,7 @@ async def test_run_and_join_fit_on_one_screen(tmp_path, monkeypatch):
         assert not labels & {"warn", "warning", "error"}, text
     assert {"needs", "uplink", "limit"} <= {line[:9].strip() for line in screens[1]}
     assert "--display-name" in screens[1][0]
+    assert "kind of device, speed and version" in screens[1][1]
     log = (tmp_path / "ada" / "logs" / "node.log").read_text()
     assert "waiting for members" in [json.loads(line)["event"] for line in log.splitlines()]
     assert "gossamer:join" not in log

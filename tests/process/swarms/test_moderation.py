@@ -35,6 +35,9 @@ async def test_blocks_and_rollbacks_take_a_majority_and_survive_a_restart(tmp_pa
         await until([first], lambda statuses: all(peer.state == "alive" for peer in statuses[0].peers))
         good, faulty = await merged(first), everyone[2].peer
         assert len(good["contributors"]) == 3
+        await until([first], lambda statuses: all(peer.tokens_per_s for peer in statuses[0].peers))
+        listed = json.loads(await command(first, "peers", "--json"))
+        assert [(peer["device"], peer["version"]) for peer in listed] == [("CPU", everyone[0].version)] * 2
 
         assert "it takes 2 to put it out" in await command(first, "peers", "block", faulty[-6:])
         assert faulty in (await merged(first))["contributors"]

@@ -110,7 +110,9 @@ export function showNodes({ dots, links, unit }) {
     const name = nameCell(dot);
     if (dot.problem) name.append(element("small", dot.problem));
     row.append(name, element("td", dot.state, dot.health), element("td", connections(dot, links), "wide"));
-    const moved = dot.watched ? [speed(dot.speed ?? 0), bytes(dot.sent ?? 0), bytes(dot.received ?? 0)] : ["", "", ""];
+    row.append(element("td", [dot.device, dot.version && `v${dot.version}`].filter(Boolean).join(" · "), "wide"));
+    const moved = dot.watched ? [bytes(dot.sent ?? 0), bytes(dot.received ?? 0)] : ["", ""];
+    moved.unshift(dot.watched || dot.speed ? speed(dot.speed ?? 0) : "");
     row.append(element("td", count(dot.step ?? 0), "number"), element("td", loss(dot.loss), "number"));
     row.append(...moved.map((text) => element("td", text, "number wide")));
     return row;

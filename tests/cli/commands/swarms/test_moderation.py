@@ -2,9 +2,11 @@
 
 import pytest
 from msgspec.structs import replace
+from rich.console import Console
 
 from gossamer.cli.commands.moderation import find_peer
-from gossamer.cli.views.moderation import block_text, held_against_lines, rollback_text
+from gossamer.cli.views.moderation import block_text, held_against_lines, newcomer_lines, rollback_text
+from gossamer.cli.views.status import machines_table
 from gossamer.common.errors import GossamerError
 from gossamer.node.status import EMPTY_STATUS, KeptMerge, MemberStanding, PeerStatus, RollbackStatus
 from tests.texts.commands import command_problem
@@ -53,6 +55,29 @@ def test_only_members_with_something_against_them_are_listed():
     )
     for fact in ("bob", "wrong sum in merge 4", "blocked by 1 member", "8 of 9 contributions", "norm (2)"):
         assert fact in line
+
+
+@pytest.mark.parametrize(("accepted", "state"), [(3, "3 of 32"), (34, "waits for its turn")])
+def test_a_member_that_earns_its_vote_is_no_suspect(accepted, state):
+    earning = replace(CLEAN, accepted=accepted, accepted_to_vote=32, full_weight=False)
+    status = replace(STATUS, peers=[member(ANN, "ann"), member(BOB, "bob", in_merges=earning)])
+    assert held_against_lines(status) == []
+    (line,) = newcomer_lines(status)
+    assert all(fact in line for fact in ("bob", "reduced weight", state))
+
+
+def test_machines_are_listed_as_text_with_the_fastest_first():
+    peers = [
+        member(ANN, "ann", version="0.7.0"),
+        member(BOB, "bob", device="[red]RTX 4090", version="0.8.0", tokens_per_s=4200.0),
+    ]
+    (console := Console(record=True, width=80)).print(
+        machines_table(replace(STATUS, peers=peers, unit="token"))
+    )
+    assert [" ".join(line.split()) for line in console.export_text().splitlines()[1:]] == [
+        "bob (BBBBBBBB) [red]RTX 4090 4,200 tokens/s 0.8.0",
+        "ann (AAAAAAAA) - - 0.7.0",
+    ]
 
 
 def test_a_block_without_a_majority_says_what_the_others_must_run():

@@ -50,8 +50,10 @@ def chromium() -> Iterator[Any]:
 
 
 def test_dead_peer_and_merge_appear_live(chromium: Any) -> None:
-    subject = ScriptedSource([watched(peers=[member(B), member(C, relay=B)])])
+    fast = member(B, device="RTX 4090", version="0.8.0", tokens_per_s=4200.0)
+    subject = ScriptedSource([watched(peers=[fast, member(C, relay=B)])])
     with running_dashboard(subject) as url, window(chromium, url) as page:
+        assert "4,200" in page.locator("#nodes tr", has_text="RTX 4090 · v0.8.0").inner_text()
         assert page.locator("#swarm g.up").count() == 3
         assert page.locator("#swarm line.relayed").count() == 2, "one line to the relay and one from it"
         assert page.locator("#loss .merge-mark").count() == 0
@@ -87,7 +89,7 @@ def test_selected_command_stays_selected_across_updates(chromium: Any) -> None:
 
 
 def test_markup_from_peers_is_shown_as_text(chromium: Any) -> None:
-    hostile = member(MARKUP, last_problem=MARKUP, state=MARKUP)
+    hostile = member(MARKUP, last_problem=MARKUP, state=MARKUP, device=MARKUP)
     snapshot = watched(peers=[hostile], name=MARKUP, run_name=MARKUP, phase=MARKUP, problems=[MARKUP])
     with (
         running_dashboard(ScriptedSource([snapshot], GeneratedSample(MARKUP, MARKUP, 0.0))) as url,
