@@ -38,7 +38,7 @@ def peers(common: CommandContext) -> None:
     has_former = contributions is not None and contributions.member_count > 1
     empty = "no other members are online" if has_former else "no other members are known yet"
     parts: list[RenderableType] = [table if table.row_count else empty]
-    if current.peers:
+    if any(peer.version for peer in current.peers):
         parts += ["", "machines, by their own reports:", machines_table(current)]
     if lines := newcomer_lines(current):
         parts += ["", "new or returning members, without a vote so far:", *map(Text, lines)]
