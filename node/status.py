@@ -629,7 +629,7 @@ class NodeStatus(msgspec.Struct, frozen=True, kw_only=True):
     doing: str = ""
     """The current startup activity; empty once the node is up."""
     measuring: bool = False
-    """True while the phase is ``merging`` only because the final merge's loss is being measured."""
+    """True while the final model is being measured. The phase is then ``merging`` or ``finished``."""
     waiting: WaitStatus | None = None
     pause: PauseStatus | None = None
     """None unless the node is paused. It stays paused if the run finishes in the meantime."""
@@ -692,12 +692,16 @@ class NodeStatus(msgspec.Struct, frozen=True, kw_only=True):
     """Held-out loss of the pretrained model that the run started from; None if not measured."""
     curve: HeldOutCurve | None = None
     """None until the first point is measured, and in one-byte mode without adapters."""
+    next_point_in_s: float = 0.0
+    """The least training time before the curve gets another point. Measuring may take only a small share of it."""
     result: RunResult | None = None
     """None until the run is finished and measured. A run of users' programs has one while the node is idle."""
     interim: InterimResult | None = None
     """The latest of the measurements that a long run takes a few times a day. None once there is a ``result``."""
     stop_reason: str = ""
     """Why the run ends before ``steps_total``; empty unless it stops early."""
+    finish: FinishVotes | None = None
+    """The requests to end the run (``gossamer finish``); None if it takes none."""
     last_mix: MixReport | None
     last_merge: MergeReport | None
     last_merge_s_ago: float | None = None
@@ -767,6 +771,11 @@ class NodeStatus(msgspec.Struct, frozen=True, kw_only=True):
         ]
         rest = len(labels) - LABELS_MAX
         return ", ".join(labels[:LABELS_MAX]) + (f" and {rest} more" if rest > 0 else "")
+
+    @property
+    def is_all_paused(self) -> bool:
+        """True if neither this node nor any other member trains, because of pauses."""
+        return self.pause is not None and all(peer.phase for peer in self.peers if peer.state == "alive")
 
     @property
     def is_custom(self) -> bool:
@@ -856,7 +865,7 @@ def pause_advice(pause: PauseStatus) -> str:
 def phase_text(status: NodeStatus) -> str:
     if status.pause is not None and status.phase not in ("finished", "stopping"):
         return "keeping" if status.is_keeper else status.pause.stage
-    return "measuring the held-out loss" if status.measuring else status.phase
+    return "measuring the result" if status.measuring else status.phase
 
 
 def steps_text(step: int, total: int) -> str:

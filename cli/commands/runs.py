@@ -17,7 +17,7 @@ from gossamer.common.errors import GossamerError
 from gossamer.common.formatting import format_bytes
 from gossamer.common.system import shell
 from gossamer.common.system.files import delete_tree, unlimited_path
-from gossamer.node.description.rows import warning_rows
+from gossamer.node.description.rows import result_rows, warning_rows
 from gossamer.node.description.texts import one_line
 from gossamer.node.home.folder import AlreadyRunning, Home
 from gossamer.node.status import EMPTY_STATUS
@@ -142,13 +142,15 @@ def describe_stored_run(common: CommandContext, name: str | None) -> None:
         stored = _open(common.home, past)
         run, result = _summary(common.home, stored), stored.result
         loss = "" if result or run.loss is None else f", held-out loss {run.loss:.4f}"
+        status = replace(
+            EMPTY_STATUS,
+            result=result,
+            stop_reason=stored.stop_reason,
+            contributions=stored.history.contributions(),
+        )
         rows = [
             ("run", f"{run.name} ({run.run_id[:16]}), {run.model}"),
-            *(result.rows() if result else ()),
-            *(
-                (row.label, row.text)
-                for row in warning_rows(replace(EMPTY_STATUS, contributions=stored.history.contributions()))
-            ),
+            *((row.label, row.text) for row in (*result_rows(status), *warning_rows(status))),
             ("disk", f"step {_progress(run)}{loss}, {format_bytes(run.bytes)}"),
         ]
         for label, text in rows:

@@ -196,4 +196,4 @@ def _run_text(status: NodeStatus) -> str:
     named = f" ({status.run_id[:16]})" if status.run_id else ""
     # Quote the name "run" (from the README's run.toml), which would look like a repeated label.
     name = '"run"' if status.run_name == "run" else escape(status.run_name)
-    return f"{name}{named}" + ("  private" if status.private else "")
+    return f"{name}{named}" + ("  invite only" if status.private else "")

@@ -65,6 +65,7 @@ DETOUR_AFTER_S = 1.0
 RECONNECT_PEER_AFTER_S = 600.0
 """An outbound neighbour becomes a candidate reconnect peer after being connected for this long."""
 UNREACHABLE_ADVICE = "Check that it is running and has that address; there: gossamer invite"
+OFFLINE_ADVICE = "It may be switched off; this node keeps trying"
 REFUSALS = ("wrong-run", "version", "banned", "resting", "full")
 """The known handshake refusal codes. Others are counted as "refused", so that peers cannot create counter names."""
 
@@ -377,8 +378,9 @@ class ConnectionManager:
             await self._transport.connect(info)
         except TransportError as error:
             self._used_s.pop(info.peer, None)
-            # More specific errors already say what to do.
-            advice = f". {UNREACHABLE_ADVICE}" if type(error) is PeerUnreachable else ""
+            is_member = self._registers.body_of(info.peer, "heartbeat", Heartbeat) is not None
+            usual = f". {OFFLINE_ADVICE if is_member else UNREACHABLE_ADVICE}"
+            advice = usual if type(error) is PeerUnreachable else ""  # Other errors already say what to do.
             self._book.failed(info.peer, f"{error.what}{advice}", trio.current_time())
             if isinstance(error, SwarmKeyMismatch) and not self._has_left(info.peer):
                 self._last_refusal = error.what

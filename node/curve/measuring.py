@@ -28,9 +28,14 @@ class TimeBudget:
         self.training_s = self.spent_s = 0.0
         self._fastest_s: float | None = None
 
-    def allows_measurement(self) -> bool:
+    @property
+    def wait_s(self) -> float:
+        """The training time that is still missing for the next measurement."""
         # One slow measurement, such as the first, is paid for but does not predict the next.
-        return self.spent_s + (self._fastest_s or 0.0) <= TIME_SHARE * self.training_s
+        return max(0.0, self.spent_s + (self._fastest_s or 0.0) - TIME_SHARE * self.training_s) / TIME_SHARE
+
+    def allows_measurement(self) -> bool:
+        return not self.wait_s
 
     def expect(self, seconds: float) -> None:
         self._fastest_s = min(seconds, self._fastest_s or math.inf)

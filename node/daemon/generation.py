@@ -51,7 +51,7 @@ class TextGenerator:
             number = next(self._numbers)
             try:
                 dropped = await self._model.ask(BeginAnswer(number, request, which), int, weights.tensors)
-                await send(ChatPart(dropped=dropped))
+                await send(ChatPart(dropped=dropped, which=which))
                 while True:
                     piece = await self._model.ask(AdvanceAnswer(number), Generated)
                     await send(ChatPart(text=piece.text))  # Sending also detects that the client has left.

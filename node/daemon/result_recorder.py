@@ -75,8 +75,9 @@ class ResultRecorder:
         node, history, merge = self._node, self._history, status.last_merge
         history.timed_tokens, history.timed_s = self.timed
         self._has_ended &= status.phase != "training"
+        status = replace(status, measuring=status.measuring or self._is_measuring(status))
         is_resting = status.is_custom and merge is not None and status.phase in ("idle", "stopping")
-        if not (is_resting or (self._has_ended and status.phase != "starting")):
+        if status.measuring or not (is_resting or (self._has_ended and status.phase != "starting")):
             return replace(status, interim=interim_result(node.spec, self.measurements, history))
         weights, choice = _shared_weights(status) or self.measurements.final, ""
         if best := chosen_best_of(node.mode):
@@ -89,11 +90,25 @@ class ResultRecorder:
             status = replace(status, problems=problems, problem=next(iter(problems), ""))
         return replace(status, result=run_result(node.spec, losses, history, choice=choice))
 
+    def _is_measuring(self, status: NodeStatus) -> bool:
+        """Return whether ``measure_final`` is about to change the result."""
+        if status.phase != "finished" or (status.pause is not None and status.pause.stage != "resuming"):
+            return False
+        final, best = weights = self._final_weights(status)
+        is_stored = final == self.measurements.final and self.measurements.is_complete(
+            best or final, self._node.spec
+        )
+        return weights != self._attempted and not is_stored
+
+    def _final_weights(self, status: NodeStatus) -> tuple[str, str]:
+        """Return the hashes of the last merge and, if it is the run's model instead, of the best one."""
+        best = chosen_best_of(self._node.mode)
+        return _shared_weights(status), best.report.weights_hash if best else ""
+
     async def measure_final(self, status: NodeStatus) -> None:
         """Measure a finished run, once for each set of final weights. A paused node waits for a later call."""
         async with self._lock:
-            best = chosen_best_of(self._node.mode)
-            weights = _shared_weights(status), best.report.weights_hash if best else ""
+            weights = self._final_weights(status)
             if weights != self._attempted and not self._node.pause.is_active:
                 try:
                     await self._measure_final()

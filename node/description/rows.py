@@ -19,9 +19,11 @@ from gossamer.node.description.texts import (
     connected_count,
     contributor_label,
     curve_text,
+    finish_text,
     loss,
     members_text,
     mix_text,
+    next_point_text,
     one_line,
     pace_text,
     parameters_text,
@@ -83,7 +85,9 @@ def result_rows(status: NodeStatus) -> list[Row]:
     result = status.result
     lines = [("early", f"it stopped because {status.stop_reason}")] if status.stop_reason else []
     lines += result.rows() if result else []
-    if status.phase == "finished":
+    if status.measuring:
+        lines.append(("pending", "the result is still being measured"))
+    elif status.phase == "finished":
         if status.pause and not status.is_keeper and (result is None or result.loss_after is None):
             lines.append(
                 ("paused", "the final model is not measured during a pause; to measure it: gossamer resume")
@@ -122,6 +126,7 @@ def _resume_text(status: NodeStatus) -> str:
 def _state_lines(status: NodeStatus) -> Lines:
     return [
         *_steward_lines(status),
+        *_finish_lines(status),
         *_standby_lines(status),
         *_waiting_lines(status),
         *_privacy_lines(status),
@@ -215,6 +220,16 @@ def _steward_lines(status: NodeStatus) -> Lines:
     return [(label, one_line(text)) for label, text in rows if text]
 
 
+def _finish_lines(status: NodeStatus) -> Lines:
+    votes = status.finish
+    if not (votes and votes.votes) or status.stop_reason or status.measuring or status.phase == "finished":
+        return []
+    texts = [] if votes.by_steward else [finish_text(votes)]  # The stewards' decisions have their own row.
+    if votes.ends_in_s and status.is_all_paused:
+        texts.append("the learning rate decays only while a member trains: gossamer resume")
+    return [("finish", text) for text in texts]
+
+
 def _standby_lines(status: NodeStatus) -> Lines:
     lines = [("hours", f"trains {status.hours}, local time")] if status.hours else []
     if status.pause and not status.is_keeper:
@@ -251,6 +266,8 @@ def _logged_text(logged: Mapping[str, float | None]) -> str:
 
 def _reading_text(reading: DataReading, unit: str) -> str:
     text = f"{epochs_text(reading.epochs)} of {pluralize(reading.tokens, unit)}"
+    if unit == "record":
+        text += " (the rounded number that other members see)"
     if reading.members > 1:
         text += f", divided among {reading.members:,} members"
     if reading.epochs_max:
@@ -358,7 +375,8 @@ def _held_out_lines(status: NodeStatus) -> Lines:
         points = status.curve.points if status.curve else []
         return [("curve", sparkline([point.loss for point in points]))] if len(points) > 2 else []
     if status.curve is not None:
-        return [("curve", curve_text(status.curve, status.unit))]
+        texts = curve_text(status.curve, status.unit), next_point_text(status)
+        return [("curve", "; ".join(filter(None, texts)))]
     merge = status.last_merge
     measured = {
         "before training": status.loss_at_start,

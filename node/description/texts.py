@@ -7,6 +7,7 @@ from gossamer.common.formatting import (
     duration,
     percent,
     pluralize,
+    rough_duration,
 )
 from gossamer.gossip.presence.names import member_label
 from gossamer.node.status import (
@@ -34,6 +35,7 @@ _PACE_LIMITS = {
 }
 BARS = "▁▂▃▄▅▆▇█"
 CELLS_MAX = 16
+LATE_POINT_S = 30.0
 SHARES_SHOWN = 4
 SHOWN_STATES = (
     "training",
@@ -168,6 +170,12 @@ def curve_text(curve: HeldOutCurve, unit: str) -> str:
         text += f", best {_point_text(curve.best)}"
     shape = f"{sparkline([point.loss for point in curve.points])}  " if len(curve.points) > 1 else ""
     return f"{shape}{text}  (sample of {pluralize(curve.sample_size, unit)})"
+
+
+def next_point_text(status: NodeStatus) -> str:
+    """Explain a long gap in the held-out curve."""
+    is_late = status.phase == "training" and status.next_point_in_s >= LATE_POINT_S
+    return f"next point in about {rough_duration(status.next_point_in_s)}" if is_late else ""
 
 
 def sparkline(values: Sequence[float]) -> str:

@@ -31,7 +31,6 @@ from gossamer.p2p.transport import PeerId
 
 SAME_DEADLINE_S = 10.0
 """Members' views of one deadline differ by the delays of their heartbeats."""
-FINISH_REASON = "at least half of the members asked to finish it"
 
 log = structlog.get_logger()
 
@@ -49,9 +48,6 @@ def already_finished() -> GossamerError:
 
 
 class EndRequests(Protocol):
-    reason: str
-    """Why a run has ended on request."""
-
     async def restore(self) -> None: ...
     async def save(self) -> None: ...
     def ask(self, in_s: float) -> None: ...
@@ -62,8 +58,6 @@ class EndRequests(Protocol):
 
 class DecidedEnd:
     """Implements ``EndRequests`` with the stewards' decisions, which are stored and passed on elsewhere."""
-
-    reason = "a steward decided to finish it"
 
     def __init__(self, stewardship: Stewardship, points: int) -> None:
         self._stewardship = stewardship
@@ -98,8 +92,6 @@ class DecidedEnd:
 
 class FinishRequests:
     """Implements ``EndRequests`` with the members' votes."""
-
-    reason = FINISH_REASON
 
     def __init__(self, node: Node[Mode]) -> None:
         self._node = node

@@ -106,9 +106,9 @@ class RunHistory(msgspec.Struct):
         return member_label(peer, self.members.get(peer, KnownMember()).name)
 
     def with_names(self, text: str) -> str:
-        """Replace the short ids of known members, which is all that the protocols know, by their labels."""
-        labels = {peer[-8:]: self.label(peer) for peer in self.members}
-        return re.sub(r"(?<![\w(])\w{8}\b", lambda word: labels.get(word[0], word[0]), text)
+        """Replace the ids of known members, which is all that the protocols know, by their labels."""
+        labels = {written: self.label(peer) for peer in self.members for written in (peer, peer[-8:])}
+        return re.sub(r"(?<![\w(/])\w{8,}", lambda word: labels.get(word[0], word[0]), text)
 
     def tokens_of(self, peer: str, height: int | None = None) -> int | None:
         """Return the tokens of ``peer`` up to the merge at ``height``, without those that were rolled back."""

@@ -57,7 +57,7 @@ class LoadedModel:
         if not request.messages:
             return ChatReply(context=self.format.context(request.context), which=which)
         answer = answering.begin_answer(self.format, self.decoders[which], request)
-        show(ChatPart(dropped=answer.prompt.dropped))
+        show(ChatPart(dropped=answer.prompt.dropped, which=which))
         with explain_out_of_memory("answering", remedy=answering.OUT_OF_MEMORY_REMEDY):
             while answer.finish_reason is None:
                 show(ChatPart(text=answer.step()))

@@ -57,6 +57,8 @@ class ChatPart(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """The next piece of the answer."""
     dropped: int = 0
     """In the first part, the number of old messages after the system prompt that did not fit in the context."""
+    which: Literal["anchor", "live", "best", "base"] | None = None
+    """In the first part, as in ChatReply."""
 
 
 class ChatReply(msgspec.Struct, frozen=True, kw_only=True):

@@ -9,7 +9,6 @@ from itertools import pairwise
 
 import structlog
 import trio
-from msgspec.structs import replace
 
 from gossamer.common.errors import GossamerError, MalformedMessage
 from gossamer.gossip.discovery.messages import Layout
@@ -88,5 +87,6 @@ async def fetch_layout(
 
 def facts_without_model(spec: RunSpec, layout: ParameterLayout) -> ModelFacts:
     model = spec.model
-    facts = ModelFacts(device="", parameters=model.parameters, unit=model.unit)
-    return replace(facts, parameters_trained=layout.total) if layout.total < model.parameters else facts
+    total = model.parameters + (layout.total if spec.lora else 0)
+    trained = layout.total if layout.total < total else None
+    return ModelFacts(device="", parameters=total, parameters_trained=trained, unit=model.unit)

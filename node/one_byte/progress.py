@@ -13,7 +13,8 @@ from msgspec import UNSET
 from msgspec.structs import replace
 
 from gossamer.gossip.membership.messages import Heartbeat
-from gossamer.node.duties.finish_requests import FINISH_REASON, FinishRequests
+from gossamer.node.curve.early_end import stop_reason
+from gossamer.node.duties.finish_requests import FinishRequests
 from gossamer.node.estimates.time_remaining import SpeedMeter
 from gossamer.node.mode import Mode
 from gossamer.node.node import Node
@@ -122,7 +123,7 @@ class RunProgress:
         if left_s == 0 or any(
             self._has_ended_on_request(each.heartbeat) for each in self._members.members(now_s)
         ):
-            log.info("stopping early", reason=FINISH_REASON, brief=True)
+            log.info("stopping early", reason=stop_reason(self._node.spec, on_request=True), brief=True)
             await self._recorder.record_early_stop(on_request=True)
         elif left_s is not None:
             self._requests.follow(left_s)
@@ -148,7 +149,8 @@ class RunProgress:
             run_step=step,
             remaining_s=self._remaining_s(step, status.remaining_s),
             reading=self.sharing.status() if self.sharing else None,
-            stop_reason=FINISH_REASON if self._recorder.curve.stopped_on_request else "",
+            stop_reason=stop_reason(self._node.spec, on_request=self._recorder.curve.stopped_on_request),
+            finish=self._votes(),
         )
 
     def _run_step(self) -> int:

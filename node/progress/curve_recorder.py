@@ -117,12 +117,16 @@ class CurveRecorder:
             return None
         return statistics.median_low(self._timings_s) * (1 + evaluations / self._sample.share)
 
-    def offer(self, merge: AdoptedMerge) -> None:
-        """Start measuring ``merge`` in the background if a point is due."""
-        is_due = is_point_due(self.curve, self.budget, merge.step)
+    @property
+    def next_point_in_s(self) -> float:
+        """The time until the budgets for time and for disk writes allow a point."""
         # Any point may be the best so far, whose weights are written.
         rest_s = self._writes.best_merge_interval_s(best_merge_writes(4 * self._trainer.size.values))
-        is_due &= trio.current_time() >= self._best_written_s + rest_s
+        return max(self.budget.wait_s, self._best_written_s + rest_s - trio.current_time())
+
+    def offer(self, merge: AdoptedMerge) -> None:
+        """Start measuring ``merge`` in the background if a point is due."""
+        is_due = is_point_due(self.curve, self.budget, merge.step) and not self.next_point_in_s
         is_due |= is_point_urgent(self.curve, merge.step, merge.training_loss)
         is_due |= merge.rollback_height != self.curve.spikes.rollback_height
         if self.can_measure and is_due and self._merges_in.statistics().tasks_waiting_receive:

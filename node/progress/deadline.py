@@ -5,6 +5,8 @@ Members skip steps of the schedule, so the learning rate completes its decay how
 
 import math
 
+from gossamer.common.errors import GossamerError
+
 NEAR_S = 60.0
 DECAY_SHARE, DECAY_S_MAX = 0.1, 3600.0
 DECAY_STEPS_MIN, DECAY_MERGES_MIN = 20, 4
@@ -16,9 +18,18 @@ def short_decay_s(step: float, steps_per_s: float, *, merge_s: float = 0.0, is_p
     """Return the deadline of a plain ``gossamer finish``, in a run that is at ``step`` and merges every ``merge_s``.
 
     It is a share of the time trained so far, or more if that has too few steps or merges. It never exceeds that time.
+    Raises GossamerError if a pause leaves no member to take those steps.
     """
+    if not steps_per_s and is_paused:
+        raise GossamerError(
+            "the run was not finished, because its learning rate cannot decay while no member trains",
+            fix=[
+                "resume first: gossamer resume    then: gossamer finish",
+                "or end it without the decay, which gives a worse model: gossamer finish --now",
+            ],
+        )
     if not steps_per_s:
-        return UNTIMED_DECAY_S if step and not is_paused else 0.0
+        return UNTIMED_DECAY_S if step else 0.0
     trained_s = step / steps_per_s
     wanted_s = max(DECAY_SHARE * trained_s, DECAY_STEPS_MIN / steps_per_s, DECAY_MERGES_MIN * merge_s)
     return min(wanted_s, trained_s, DECAY_S_MAX)

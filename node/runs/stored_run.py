@@ -12,6 +12,7 @@ from gossamer.gossip.merge.history.chain import MergeChain
 from gossamer.gossip.merge.messages import CommittedRecord
 from gossamer.gossip.merge.rules.record import rate_factor
 from gossamer.node.curve.choice import choice_text, chosen_best
+from gossamer.node.curve.early_end import stop_reason
 from gossamer.node.curve.history import CURVE_FILE, BestMerge, Curve
 from gossamer.node.curve.outcome import OUTCOME_FILE, Outcome
 from gossamer.node.history.run_history import KnownMember, RunHistory, read_history
@@ -72,6 +73,12 @@ class StoredRun(PastRun):
             return False
         # The history may lack the end, as after a crash.
         return self.history.is_finished is True or self.curve.is_complete or self._merged_fraction == 1
+
+    @property
+    def stop_reason(self) -> str:
+        return stop_reason(
+            self.spec, on_request=self.curve.stopped_on_request, by_losses=self.curve.stopped_early
+        )
 
     @property
     def step(self) -> int:

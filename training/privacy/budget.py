@@ -118,6 +118,8 @@ class Budget:
         self._run = run
         self._records = ledger.register(keys.stored)
         self._earlier = account.charges if (account := ledger.account(run)) else ()
+        self._reported = min(account.spent.epsilon, self.terms.epsilon_max) if account else 0.0
+        """The last process may have reported ε for steps that it did not take. The figure must not fall."""
         self._taken = 0
         self._store()
 
@@ -131,7 +133,7 @@ class Budget:
     def _store(self) -> None:
         charges = self._charges()
         spent = PrivacySpent(
-            epsilon=self.terms.epsilon_covering(self._taken),
+            epsilon=max(self._reported, self.terms.epsilon_covering(self._taken)),
             epsilon_max=self.terms.epsilon_max,
             delta=self.terms.delta,
             steps=sum(each.steps for each in charges),

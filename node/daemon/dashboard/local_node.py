@@ -18,7 +18,6 @@ from gossamer.node.daemon.dashboard.server import Actions
 from gossamer.node.daemon.dashboard.side_by_side import SideBySide
 from gossamer.node.daemon.monitoring.progress_log import export_command
 from gossamer.node.daemon.startup import Startup
-from gossamer.node.description.texts import finish_text
 from gossamer.node.params import Params
 from gossamer.node.result.examples import read_examples
 from gossamer.node.status import NodeStatus, phase_text
@@ -28,6 +27,8 @@ REQUESTS: dict[str, tuple[str, Params]] = {
     "pause-for-an-hour": ("pause", Pause(for_s=3600)),
     "resume": ("resume", Resume()),
     "start": ("start", Start()),
+    "finish": ("finish", Finish()),
+    "finish-now": ("finish", Finish(in_s=0.0)),
     "invite": ("invite", MakeInvite(expires_s=7 * 86400)),
 }
 """The control socket's method and parameters for each of the page's buttons."""
@@ -36,11 +37,13 @@ REQUESTS: dict[str, tuple[str, Params]] = {
 def actions_offered(status: NodeStatus) -> list[str]:
     if status.phase == "stopping":
         return []
-    is_open = not (status.doing or status.is_custom or status.phase in ("rendezvous", "finished"))
-    may_finish = is_open and not status.waiting and (status.is_steward or status.stewards is None)
-    actions = (
-        ["start"] * bool(status.waiting) + ["finish"] * (may_finish and not status.is_keeper) + ["invite"]
+    is_open = not (
+        status.doing or status.measuring or status.is_custom or status.phase in ("rendezvous", "finished")
     )
+    may_finish = is_open and not status.waiting and (status.is_steward or status.stewards is None)
+    can_decay = (status.pace or status.records) is not None and not status.is_all_paused
+    finish = ["finish" if can_decay else "finish-now"] * (may_finish and not status.is_keeper)
+    actions = ["start"] * bool(status.waiting) + finish + ["invite"]
     if status.is_keeper:
         return actions
     if status.pause is not None and status.pause.stage != "resuming":
@@ -54,7 +57,6 @@ class LocalNodeSource:
 
     def __init__(self, startup: Startup, disk: Disk, adapt_commands: Callable[[str], str]) -> None:
         self._startup = startup
-        self._adapt_commands = adapt_commands
         self._disk = disk
         self._side_by_side = SideBySide(partial(self._request, "chat"), self._status, adapt_commands)
 
@@ -63,7 +65,6 @@ class LocalNodeSource:
         return {
             **{name: partial(self._request, *request) for name, request in REQUESTS.items()},
             **self._side_by_side.actions,
-            "finish": self._finish,
             "chat-examples": lambda _: read_examples(self._disk),
         }
 
@@ -73,9 +74,6 @@ class LocalNodeSource:
     async def _status(self) -> NodeStatus:
         status: NodeStatus = await self._request("status", GetStatus())
         return status
-
-    async def _finish(self, _body: bytes) -> dict[str, str]:
-        return {"notice": self._adapt_commands(finish_text(await self._request("finish", Finish())))}
 
     async def poll(self) -> Sequence[MonitoredNode]:
         status, history, spec = await self._status(), self._startup.history, self._startup.spec

@@ -11,7 +11,7 @@ from msgspec.structs import replace
 
 from gossamer.gossip.presence.names import member_label
 from gossamer.node.description.rows import status_rows, stored_rows
-from gossamer.node.description.texts import member_state, parameters_text, run_progress_text
+from gossamer.node.description.texts import member_state, next_point_text, parameters_text, run_progress_text
 from gossamer.node.history.loss_curves import LossCurve
 from gossamer.node.status import (
     HeldOutCurve,
@@ -117,10 +117,15 @@ class Scene(msgspec.Struct, frozen=True, kw_only=True):
     commands: dict[str, str]
     """Those that the page suggests by itself, as they are typed for this home."""
     run: str = ""
+    run_id: str = ""
+    """The page starts afresh when it changes."""
     doing: str = ""
     progress: str = ""
     remaining: str = ""
     actions: Sequence[str] = ()
+    is_finished: bool = False
+    is_paused: bool = False
+    """True while the model is not loaded, so that it cannot answer."""
     verdict: str = ""
     """Empty until the run has a result."""
     figures: Sequence[Figure] = ()
@@ -137,6 +142,7 @@ class Scene(msgspec.Struct, frozen=True, kw_only=True):
     model: str = ""
     merges: int = 0
     held_out: HeldOutCurve | None = None
+    next_point: str = ""
     logged: dict[str, float | None] = {}
     """The latest values that the user's program has passed to ``Swarm.log``."""
     contributors: list[Contributor] = []
@@ -159,7 +165,9 @@ def scene_of(nodes: Sequence[MonitoredNode], adapt_commands: Callable[[str], str
         left_out=max(0, len(dots) - NODES_MAX),
         links=[edge for edge in _edges(nodes) if {edge.a, edge.b} <= shown],
         rows=[ShownRow(kind, label, adapt_commands(text)) for kind, label, text in _rows(nodes)],
-        commands={name: adapt_commands(f"gossamer {name}") for name in ("dashboard", "invite", "run")},
+        commands={
+            name: adapt_commands(f"gossamer {name}") for name in ("dashboard", "invite", "resume", "run")
+        },
     )
     statuses = [node.status for node in nodes if node.status is not None]
     if not statuses:
@@ -175,6 +183,10 @@ def scene_of(nodes: Sequence[MonitoredNode], adapt_commands: Callable[[str], str
         held_out=next((status.curve for status in swarm if status.curve is not None), None),
         remaining="" if slowest is None else remaining_text(slowest),
         run=first.run_name,
+        run_id=(swarm or statuses)[0].run_id,
+        is_finished=first.phase == "finished",
+        is_paused=first.pause is not None,
+        next_point=next_point_text(first),
         doing=_doing(first),
         actions=nodes[0].actions,
         verdict=result.verdict if result else "",
@@ -280,7 +292,8 @@ def _with_contributions(scene: Scene, statuses: Sequence[NodeStatus]) -> Scene:
 
 
 def _model(status: NodeStatus) -> str:
-    size = parameters_text(status.parameters, status.parameters_trained) if status.parameters else ""
+    is_known = status.parameters and not status.doing  # Adapters are counted only once the node is up.
+    size = parameters_text(status.parameters, status.parameters_trained) if is_known else ""
     return ", ".join(filter(None, (status.model, size)))
 
 

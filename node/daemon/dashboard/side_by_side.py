@@ -34,7 +34,7 @@ class AnswerPart(msgspec.Struct, frozen=True, omit_defaults=True):
     finish_reason: str = ""
     error: str = ""
     weights: str = ""
-    """In the last part, which weights gave the answer."""
+    """In the first part, which weights give the answer."""
 
 
 class SideBySide:
@@ -83,12 +83,11 @@ class SideBySide:
 
     async def _answer(self, side: Side, request: Chat, send: SendPart) -> AnswerPart:
         """Send the text of an answer, and return its last part."""
-        began: list[NodeStatus] = []
 
         async def forward(part: object) -> None:
-            if not began:  # The weights have just been read.
-                began.append(await self._status())
-            await send(AnswerPart(side, cast(ChatPart, part).text))
+            assert isinstance(part, ChatPart)
+            weights = weights_text(part.which, await self._status()) if part.which else ""
+            await send(AnswerPart(side, part.text, weights=weights))
 
         with trio.move_on_after(ANSWER_S_MAX):
             try:
@@ -96,9 +95,7 @@ class SideBySide:
                 reply = cast(ChatReply, await cast(Streamed, answer).run(forward))
             except GossamerError as error:
                 return AnswerPart(side, error=self._adapt_commands(error_text(error)))
-            return AnswerPart(
-                side, finish_reason=reply.finish_reason, weights=weights_text(reply.which, began[0])
-            )
+            return AnswerPart(side, finish_reason=reply.finish_reason)
         return AnswerPart(
             side, error=self._adapt_commands("the answer took too long; instead, run: gossamer chat")
         )

@@ -1,6 +1,7 @@
 """The dashboard of a run whose node has stopped, read from its home."""
 
 import contextlib
+import dataclasses
 import secrets
 from collections.abc import Callable, Sequence
 from functools import partial
@@ -11,7 +12,7 @@ from msgspec.structs import replace
 from gossamer.common.background import in_thread, open_service_nursery
 from gossamer.common.errors import GossamerError
 from gossamer.node.curve.storage import read_curve
-from gossamer.node.daemon.control.socket import SendPart, Streamed, ask
+from gossamer.node.daemon.control.socket import ControlError, SendPart, Streamed, ask
 from gossamer.node.daemon.dashboard.samples import chat_actions
 from gossamer.node.daemon.dashboard.scene import MonitoredNode
 from gossamer.node.daemon.dashboard.server import Actions, serve_dashboard
@@ -38,18 +39,22 @@ from gossamer.training.privacy.ledger import Ledger
 from gossamer.training.spec.models import HuggingFaceSpec, describe_model
 
 NODE_POLL_S = 1.0
+FORWARD_S = 4.0
+"""Open pages have this long to ask for the address of a node that has started."""
 
 
 async def serve_stored_run(home: Home, run: PastRun, config: NodeConfig, show: Callable[[str], None]) -> None:
     """Pass the page's URL to ``show``, and serve it until a node starts in ``home``. Raises GossamerError.
 
-    That node needs the device's memory and ``dashboard_port``, so this page takes another port.
+    That node needs the device's memory and ``dashboard_port``, so this page takes another port, and then forwards
+    open browsers to the node's page.
     """
     source = StoredSource(await read_stored_node(home, run))
     with contextlib.closing(StoredChat(home, run, config)) as model:
         actions: Actions = {
             **SideBySide(model.chat, source.status, home.adapt_commands).actions,
             "chat-examples": lambda _: read_examples(LocalDisk(home.run_folder(run.id))),
+            "dashboard": source.node_page,
         }
         serve = partial(
             serve_dashboard,
@@ -67,15 +72,21 @@ async def serve_stored_run(home: Home, run: PastRun, config: NodeConfig, show: C
                     fix="see the result in the terminal: gossamer status",
                 )
             await in_thread(show, url)  # Opening a browser may block until it exits.
-            await _wait_for_node(home)
+            if address := await _wait_for_node(home):
+                source.forward_to(address)
+                await model.release()
+                await trio.sleep(FORWARD_S)
 
 
-async def _wait_for_node(home: Home) -> None:
+async def _wait_for_node(home: Home) -> str:
+    """Return the address of its dashboard, or an empty string if it has none."""
     while True:
         await trio.sleep(NODE_POLL_S)
-        with contextlib.suppress(GossamerError):
-            await ask(home.control_socket, "status")
-            return
+        try:
+            return str((await ask(home.control_socket, "dashboard"))["control_url"])
+        except GossamerError as error:
+            if isinstance(error, ControlError) and error.code == GossamerError.__name__:
+                return ""
 
 
 async def read_stored_node(home: Home, run: PastRun) -> MonitoredNode:
@@ -91,6 +102,7 @@ async def read_stored_node(home: Home, run: PastRun) -> MonitoredNode:
         privacy=Ledger(home.privacy_folder).spent(run.id),
         shares_data=bool(spec.shared_data),
         peer=history.own_peer,
+        run_id=run.id.hex(),
         run_name=spec.name,
         model=describe_model(spec.model),
         private=home.swarm_key_file(run.id).exists(),
@@ -100,6 +112,7 @@ async def read_stored_node(home: Home, run: PastRun) -> MonitoredNode:
         unit="record" if spec.privacy else spec.model.unit,
         curve=(await read_curve(stored.disk)).summary(),
         contributions=history.contributions(),
+        stop_reason=stored.stop_reason,
         result=stored.result,
         interim=None if stored.result else interim_result(spec, stored.measurements, history),
     )
@@ -128,10 +141,19 @@ async def _chats(home: Home, run: PastRun) -> bool:
 
 
 class StoredSource:
-    """A DashboardSource that never changes."""
+    """A DashboardSource that changes only when a node starts."""
 
     def __init__(self, node: MonitoredNode) -> None:
         self._node = node
+        self._address = ""
+
+    def forward_to(self, address: str) -> None:
+        self._address = address
+        self._node = dataclasses.replace(self._node, state="starting", actions=["dashboard"])
+
+    async def node_page(self, _body: bytes) -> dict[str, str]:
+        """The address holds the node's token, so it stays out of the events."""
+        return {"url": self._address}
 
     async def poll(self) -> Sequence[MonitoredNode]:
         return [self._node]
@@ -150,14 +172,20 @@ class StoredChat:
         self._home = home
         self._load = partial(load_last_result, home, run, None, config, with_base=True, must_chat=False)
         self._model: LoadedModel | None = None
+        self._in_use = trio.Lock()
 
     async def chat(self, request: Chat) -> Streamed:
         return Streamed(partial(self._answer, request))
 
     async def _answer(self, request: Chat, send: SendPart) -> ChatReply:
-        if self._model is None:
-            self._model = await in_thread(self._load_model)
-        return await trio.to_thread.run_sync(self._model.answer, request, partial(trio.from_thread.run, send))
+        async with self._in_use:
+            model = self._model = self._model or await in_thread(self._load_model)
+            return await trio.to_thread.run_sync(model.answer, request, partial(trio.from_thread.run, send))
+
+    async def release(self) -> None:
+        """Free the device for a node, once the current answer has ended."""
+        async with self._in_use:
+            self.close()
 
     def _load_model(self) -> LoadedModel:
         """Loading blocks its event loop, so it gets one of its own."""
@@ -167,3 +195,4 @@ class StoredChat:
     def close(self) -> None:
         if self._model is not None:
             self._model.close()
+        self._model = None

@@ -64,7 +64,7 @@ def progress_text(status: NodeStatus) -> str:
                     ", "
                 )
             )
-        case "merging" if status.measuring:
+        case "merging" | "finished" if status.measuring:
             return phase_text(status)
         case "merging":
             awaited = "the merged weights" if status.progress < status.steps_total else "the final merge"

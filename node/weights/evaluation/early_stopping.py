@@ -14,11 +14,11 @@ import trio
 from msgspec import UNSET
 
 from gossamer.common.errors import GossamerError
-from gossamer.common.formatting import pluralize
 from gossamer.gossip.merge.merger import Merger
 from gossamer.gossip.merge.rules.blob_sizes import MergeRules
 from gossamer.gossip.merge.rules.record import quorum
 from gossamer.gossip.stewards.messages import EndRun
+from gossamer.node.curve.early_end import stop_reason
 from gossamer.node.duties.finish_requests import DecidedEnd, EndRequests, FinishRequests, already_finished
 from gossamer.node.mode import Mode
 from gossamer.node.node import Node
@@ -56,14 +56,11 @@ class EarlyStopping:
 
     @property
     def reason(self) -> str:
-        if self._is_requested or self._recorder.curve.stopped_on_request:
-            return self.requests.reason
-        if self._patience is UNSET or not (self._has_majority or self._recorder.curve.stopped_early):
-            return ""
-        judges = "a steward's machine" if self._stewardship.has_stewards else "a majority of members"
-        return (
-            f"on {judges}, the held-out loss has risen and has not improved for"
-            f" {pluralize(self._patience, 'step')} (train.patience)"
+        curve = self._recorder.curve
+        return stop_reason(
+            self._node.spec,
+            on_request=self._is_requested or curve.stopped_on_request,
+            by_losses=self._has_majority or curve.stopped_early,
         )
 
     @property
@@ -84,6 +81,9 @@ class EarlyStopping:
         if in_s is None:
             in_s = min(pace.short_decay_s(), self._agreed_s(merger))
         self.requests.ask(math.inf if cancel else in_s)
+        return self.requested(merger)
+
+    def requested(self, merger: Merger) -> FinishVotes:
         return self.requests.count(merger.chain.current_round.members)
 
     def _votes(self, merger: Merger) -> dict[PeerId, bool]:
@@ -109,7 +109,7 @@ class EarlyStopping:
         return self._has_majority or self._is_requested
 
     def _agreed_s(self, merger: Merger) -> float:
-        left_s = self.requests.count(merger.chain.current_round.members).ends_in_s
+        left_s = self.requested(merger).ends_in_s
         return math.inf if left_s is None else left_s
 
     async def _follow_deadline(self, merger: Merger) -> None:

@@ -149,7 +149,7 @@ async def test_measuring_the_final_merge_is_not_shown_as_merging(autojump_clock)
         machine.costs = dataclasses.replace(machine.costs, evaluate_s=20.0)
         node = await friends.start(0)
         await until(lambda: friends.status(0).measuring, seconds=120)
-        assert "measuring the held-out loss" in status_text(friends.status(0))
+        assert "measuring the result" in status_text(friends.status(0))
         assert await until(lambda: node.phase == "finished", seconds=60) > 19
         assert not friends.status(0).measuring
 

@@ -11,6 +11,7 @@ import pytest
 import torch
 from msgspec.structs import replace
 
+from gossamer.cli.views.status import status_text
 from gossamer.common.errors import GossamerError
 from gossamer.node.compute import ThreadCompute
 from gossamer.node.daemon.model_access import OwnModel
@@ -21,6 +22,7 @@ from gossamer.node.model.service import ModelService
 from gossamer.node.model.weights import Provenance, Weights
 from gossamer.node.result.examples import read_examples
 from gossamer.node.result.storage import read_measurements
+from gossamer.node.status import PauseStatus
 from gossamer.training.chat.decoding import Decoder, with_weights
 from gossamer.training.chat.examples import CUT_OFF, _beginnings, answer_held_out
 from gossamer.training.chat.prompts import ChatFormat
@@ -97,8 +99,9 @@ async def test_a_result_is_measured_after_a_pause_and_survives_a_restart(adapted
 
     async def finish(recorder, *, paused=False):
         node.pause.is_active = paused
-        await recorder.measure_final(status)
-        return recorder.annotate(status).result
+        now = replace(status, pause=PauseStatus(stage="paused") if paused else None)
+        await recorder.measure_final(now)
+        return recorder.annotate(now).result
 
     shown = []
     adapted.service._scorer.progress = lambda text: shown.append(f"{recorder.measured}: {text}")
@@ -106,6 +109,9 @@ async def test_a_result_is_measured_after_a_pause_and_survives_a_restart(adapted
     recorder = await start(OwnModel(adapted.service, ThreadCompute()))
     assert recorder.annotate(status).result is None
     assert (await finish(recorder, paused=True)).verdict == "unmeasured"
+    resumed = recorder.annotate(status)
+    assert (resumed.measuring, resumed.result) == (True, None)
+    assert "still being measured" in status_text(resumed)
     result = await finish(recorder)
     assert result.loss_before == pytest.approx(adapted.before)
     assert result.loss_after == pytest.approx(held_out_loss(adapted.task, {}, None))

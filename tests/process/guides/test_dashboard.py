@@ -1,20 +1,18 @@
-"""A browser follows real nodes through a private run, a language run and a restart."""
+"""A browser follows real nodes through a language run and a restart."""
 
 import json
-import socket
 from pathlib import Path
 
 import pytest
-import trio
 
 from tests.node.daemon.dashboard.chromium import SECONDS_MAX, browser, installed, window
-from tests.process.readme_steps import logged, member, output, write_chats
+from tests.process.dashboard_steps import LOCAL, button, page_address, taken_dashboard_port
+from tests.process.readme_steps import member, write_chats
 from tests.process.swarm import WAIT_S_MAX, gossamer
 from tests.training.tiny_models import CHATML, edit_json, save_model
 
 pytestmark = [pytest.mark.system, pytest.mark.timeout(900)]
 
-LOCAL = ("--listen", "/ip4/127.0.0.1/tcp/0", "--device", "cpu")
 TABS = 7
 
 
@@ -25,37 +23,8 @@ def node(tmp_path, monkeypatch):
     save_model(tmp_path / "model", "llama", chat=CHATML)
     edit_json(tmp_path / "model" / "config.json", max_position_embeddings=256)
     node = member("ada")
-    with socket.create_server(
-        ("127.0.0.1", 0)
-    ) as taken:  # The node keeps to its spare port, whatever other tests use.
-        with node.home.config_file.open("a") as config:
-            config.write(f"dashboard_port = {taken.getsockname()[1]}\n")
+    with taken_dashboard_port(node):
         yield node
-
-
-def page_address(node):
-    trio.run(logged, node, "node up")
-    return output("dashboard", "--home", "ada")["control_url"]
-
-
-def button(page, name):
-    return page.get_by_role("button", name=name, exact=True)
-
-
-def test_a_private_run_shows_its_budget_and_no_record_until_asked(node):
-    write_chats("chats.jsonl", range(400))
-    run = ("--model", "model", "--data", "chats.jsonl", "--epsilon", "8", "--steps", "4", "--context", "32")
-    with node.running(*run, *LOCAL), browser() as chromium, window(chromium, page_address(node)) as page:
-        page.wait_for_selector("#result")
-        assert "of 8 spent" in page.locator("main").inner_text()
-        assert page.locator("#state .row-budget").inner_text().endswith(" left")
-        assert page.locator("#loss").is_hidden()
-        reveal = button(page, "Show held-out records")
-        reveal.wait_for()
-        assert page.locator(".examples button").count() == 0
-        assert page.locator(".answer").all_text_contents() == ["", ""]
-        reveal.click()
-        assert page.locator(".examples button").first.inner_text().startswith("file ")
 
 
 def test_a_language_run_shows_what_was_learned_and_kept_also_after_a_pause_at_its_end(node):

@@ -15,6 +15,7 @@ from gossamer.cli.main import main
 from gossamer.training.spec.run_spec import RECIPE
 from tests.cli.commands.model.reference_answers import transformers_answer
 from tests.node.daemon.dashboard.chromium import browser, installed, window
+from tests.process.dashboard_steps import printed_url
 from tests.process.readme_steps import logged, output, write_chats
 from tests.process.single_node import SingleNode, running
 from tests.process.swarm import WAIT_S_MAX, gossamer
@@ -68,13 +69,6 @@ def read_result(page):
     return tuple(page.locator(".figures dd").inner_text().split(" → ")), page.locator(
         ".answer"
     ).all_text_contents()
-
-
-async def printed_url(log):
-    with trio.fail_after(WAIT_S_MAX):
-        while not (match := re.search(r"(http://\S+)\n", log.read_text())):
-            await trio.sleep(0.1)
-    return match[1]
 
 
 @pytest.fixture

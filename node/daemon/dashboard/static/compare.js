@@ -24,6 +24,8 @@ export class Comparison {
     this.asking = null;
     /** Identifies the examples that are shown or offered. */
     this.examples = "";
+    /** The notes that show an error. */
+    this.errors = new Set();
     this.find("form").addEventListener("submit", (event) => {
       event.preventDefault();
       const button = event.submitter?.hidden ? this.submits.find((each) => !each.hidden) : event.submitter;
@@ -33,14 +35,17 @@ export class Comparison {
     this.find(".reveal").addEventListener("click", ({ target }) => isUsable(target) && this.loadExamples());
   }
 
-  show(scene, mayAct) {
+  show(scene, mayAct, situation) {
+    if (situation !== this.situation) for (const selector of this.errors) this.say(selector, "");
+    this.situation = situation;
+    const paused = `The model is not loaded during a pause. To load it: ${scene.commands.resume}`;
+    this.say(".paused", scene.is_paused ? paused : "");
     for (const button of this.submits) button.hidden = !scene.actions.includes(button.value);
     const offered = this.submits.filter((button) => !button.hidden).map((button) => button.value);
     this.section.hidden = !offered.length;
     this.input.placeholder = HINTS[offered.join()] ?? "";
-    this.mayAct = mayAct;
+    [this.mayAct, this.isPaused] = [mayAct, scene.is_paused];
     this.setAsking(this.asking);
-    if (mayAct && this.find(".remark").textContent === NO_ANSWER) this.say(".remark", "");
     const examples = scene.examples ? JSON.stringify([scene.examples, scene.figures]) : "";
     if (!mayAct || examples === this.examples) return;
     this.examples = examples;
@@ -67,7 +72,7 @@ export class Comparison {
       if (examples.length && !this.input.value) this.showExample(examples[0]);
     } catch (error) {
       this.examples = "";
-      this.say(".remark", error.message);
+      this.fail(".remark", error.message);
     }
   }
 
@@ -78,38 +83,45 @@ export class Comparison {
       this.fill(side, text, source(EXAMPLE_WEIGHTS[side], text ? "" : EMPTY));
     }
     const label = `The ${continues ? "continuation" : "answer"} in your data: `;
+    this.say(".remark", "");
     this.find(".remark").replaceChildren(...(expected ? [label, element("bdi", expected)] : []));
   }
 
   async ask(action, question) {
-    const unfinished = new Set(SIDES);
+    /** The weights of each answer that has not ended, once they are known. */
+    const unfinished = new Map(SIDES.map((side) => [side, ""]));
     this.setAsking(new AbortController());
     const { signal } = this.asking;
     this.say(".remark", "");
     for (const side of SIDES) this.fill(side, "", "Waiting for the model…");
     try {
       for await (const part of lines(await post(action, { body: question, signal }))) {
-        this.add(part);
+        if (part.weights) unfinished.set(part.side, part.weights);
+        this.add(part, unfinished.get(part.side));
         if (part.error || part.finish_reason) unfinished.delete(part.side);
       }
     } catch (error) {
-      if (!signal.aborted) this.say(".remark", error instanceof TypeError ? NO_ANSWER : error.message);
+      if (!signal.aborted) this.fail(".remark", error instanceof TypeError ? NO_ANSWER : error.message);
     }
-    for (const side of unfinished) this.say(`.${side} .note`, "Stopped.");
+    for (const [side, weights] of unfinished) {
+      this.say(`.${side} .note`, weights ? source(weights, "Stopped.") : signal.aborted ? "Stopped." : "");
+    }
     this.setAsking(null);
   }
 
-  add({ side, text, error, finish_reason: reason, weights }) {
+  add({ side, text, error, finish_reason: reason }, weights) {
     const answer = this.find(`.${side} .answer`);
     // A letter and its marks may arrive apart, and are shaped together only within one text node.
     if (text) answer.textContent += text;
     const ending = reason && source(weights, answer.textContent ? ENDINGS[reason] : EMPTY);
-    if (text || error || reason) this.say(`.${side} .note`, error ?? ending);
+    if (error) this.fail(`.${side} .note`, error);
+    else if (text || reason) this.say(`.${side} .note`, ending);
   }
 
   setAsking(controller) {
     this.asking = controller;
-    for (const button of [...this.submits, this.find(".reveal")]) setUsable(button, this.mayAct && !controller);
+    for (const button of this.submits) setUsable(button, this.mayAct && !controller && !this.isPaused);
+    setUsable(this.find(".reveal"), this.mayAct && !controller);
     keepingFocus(this.find("form"), () => (this.find(".stop").hidden = !controller));
   }
 
@@ -119,7 +131,13 @@ export class Comparison {
   }
 
   say(selector, text) {
+    this.errors.delete(selector);
     setWithCommands(this.find(selector), text ?? "");
+  }
+
+  fail(selector, text) {
+    this.say(selector, text);
+    this.errors.add(selector);
   }
 }
 

@@ -2,7 +2,7 @@
 
 import { setWithCommands } from "./details.js";
 import { isUsable, keepingFocus, setUsable } from "./text.js";
-import { NO_ANSWER, post } from "./token.js";
+import { post } from "./token.js";
 
 const AUDIENCES = {
   anyone: "It works for anyone on the internet.",
@@ -14,7 +14,7 @@ const AUDIENCES = {
 
 const find = (selector) => document.querySelector(selector);
 const buttons = [...document.querySelectorAll("#controls button")];
-let commands = {};
+let [commands, situation] = [{}, ""];
 
 function say(text) {
   find("#notice").hidden = !text;
@@ -25,7 +25,7 @@ function say(text) {
 async function send(action) {
   try {
     const answer = await (await post(action)).json();
-    say(answer.notice ?? "");
+    say("");
     return answer;
   } catch (error) {
     say(error.message);
@@ -57,12 +57,19 @@ async function copyInvite() {
 }
 
 /** Show the buttons that make sense in `scene`. They work only if the page `mayAct`. */
-export function showControls(scene, mayAct) {
-  commands = scene.commands;
+export function showControls(scene, mayAct, now) {
+  if (now !== situation) say("");
+  [commands, situation] = [scene.commands, now];
+  const decays = !scene.actions.includes("finish-now");
+  [find("#decays").hidden, find("#cannot-decay").hidden] = [!decays, decays];
+  find("#resume-first").hidden = !scene.is_paused;
+  find("#confirm").dataset.action = decays ? "finish" : "finish-now";
+  find("#confirm").textContent = decays ? "Finish the run" : "Finish without a decay";
+  const offered = scene.actions.map((action) => (action === "finish-now" ? "finish" : action));
+  if (!offered.includes("finish")) find("#finish").close();
   keepingFocus(find("#controls"), () => {
-    for (const button of buttons) button.hidden = !scene.actions.includes(button.dataset.action);
+    for (const button of buttons) button.hidden = !offered.includes(button.dataset.action);
   });
-  if (buttons.some((button) => isUsable(button) !== mayAct) || find("#notice").textContent === NO_ANSWER) say("");
   for (const button of buttons) setUsable(button, mayAct);
 }
 
@@ -74,6 +81,6 @@ for (const button of buttons) {
 for (const button of document.querySelectorAll("dialog .close")) {
   button.addEventListener("click", () => button.closest("dialog").close());
 }
-find("#confirm").addEventListener("click", () => send("finish"));
+find("#confirm").addEventListener("click", ({ target }) => send(target.dataset.action));
 find("#copy").addEventListener("click", copyInvite);
 find("#invite").addEventListener("close", () => (find("#invite .command").textContent = ""));

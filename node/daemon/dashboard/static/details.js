@@ -24,18 +24,25 @@ export function showHead(scene) {
   const { step, steps_total: total } = scene;
   find("#run").textContent = scene.run || "Gossamer";
   find("#phase").textContent = scene.doing ? `${scene.phase}: ${scene.doing}` : scene.phase;
-  const facts = [scene.progress, scene.remaining, scene.model, scene.private && "private"];
+  const facts = [scene.progress, scene.remaining, scene.model, scene.private && "invite only"];
   facts.push(scene.is_stored ? "the node is stopped" : `up ${duration(scene.uptime_s)}`);
   find("#facts").textContent = facts.filter(Boolean).join(" · ");
   // A run can finish before its last step.
-  const done = scene.phase === "finished" ? 1 : total ? Math.min(1, step / total) : 0;
+  const done = scene.is_finished ? 1 : total ? Math.min(1, step / total) : 0;
   find("#progress").hidden = scene.unit === "step"; // A user's own loop has no known length.
   find("#progress").ariaValueNow = Math.floor(100 * done);
   find("#progress div").style.transform = `scaleX(${done})`;
   document.title = `${scene.run || "Gossamer"}: ${scene.phase}`;
 }
 
-const withCommands = (text) => text.split(COMMAND).map((part, at) => (at % 2 ? element("code", part) : part));
+/** Return a command in which no line break splits an option. */
+function command(text) {
+  const code = element("code");
+  code.append(...text.split(/(?<= )(--[\w-]+)/).map((part, at) => (at % 2 ? element("span", part) : part)));
+  return code;
+}
+
+const withCommands = (text) => text.split(COMMAND).map((part, at) => (at % 2 ? command(part) : part));
 
 /** One click selects a suggested command. An unchanged text is left alone, so that it is announced only once. */
 export function setWithCommands(parent, text) {
@@ -52,7 +59,7 @@ export function showRows({ rows, verdict, figures, export: commands }) {
   find("#result").className = verdict;
   update(find("#result .figures"), figures.map(figureItem));
   find("#result .export").hidden = !(commands && verdict);
-  update(find("#result .export p"), commands.split("    ").map((command) => element("code", command)));
+  update(find("#result .export p"), commands.split("    ").map(command));
 }
 
 function rowItem({ label, text }) {

@@ -153,12 +153,12 @@ export class TrainingLoss extends LossChart {
 }
 
 export class HeldOutLoss extends LossChart {
-  show({ held_out: heldOut, unit, figures, has_privacy: hasPrivacy }, last) {
+  show({ held_out: heldOut, unit, figures, has_privacy: hasPrivacy, next_point: nextPoint }, last) {
     const points = heldOut?.points ?? [];
     this.section.hidden = !points.length;
     const [step, values] = [points.map((point) => point.step), points.map((point) => point.loss)];
     this.curves = points.length ? [{ step, loss: values, colour: "var(--ink)", dotted: true }] : [];
-    Object.assign(this, { heldOut, unit: hasPrivacy ? "token" : unit, figures, last, best: heldOut?.best_is_clear ? heldOut.best : null });
+    Object.assign(this, { heldOut, nextPoint, unit: hasPrivacy ? "token" : unit, figures, last, best: heldOut?.best_is_clear ? heldOut.best : null });
     this.draw();
   }
 
@@ -179,7 +179,8 @@ export class HeldOutLoss extends LossChart {
     // The result covers all held-out data. The ends of this curve would be a second, different pair of losses.
     const ends = !this.figures.length ? [...first, entry] : step === null ? [] : [entry];
     this.legend.replaceChildren(...ends, ...(best ? [legendEntry(`best ${text(best)}`, "", "best")] : []));
-    this.title.textContent = step === null ? `on a sample of ${plural(size, this.unit)}` : `at step ${count(shown.step)}`;
+    const about = [`on a sample of ${plural(size, this.unit)}`, this.nextPoint].filter(Boolean).join("; ");
+    this.title.textContent = step === null ? about : `at step ${count(shown.step)}`;
   }
 }
 

@@ -15,7 +15,7 @@ import {
 import { follow } from "./feed.js";
 import { HeldOutLoss, TrainingLoss } from "./loss.js";
 import { Swarm } from "./swarm.js";
-import { hasToken } from "./token.js";
+import { hasToken, post } from "./token.js";
 
 const COLOURS = 8;
 /** Why the page cannot act, and what to type. */
@@ -49,8 +49,15 @@ const comparison = new Comparison(part("compare"));
 /** The latest event. Until the first, the page does not know the node's home. */
 let latest = { scene: { actions: [], commands: { run: "gossamer run", dashboard: "gossamer dashboard" } } };
 
+/** The run that the panels show. */
+let runId = "";
+
 function show(event) {
+  runId ||= event.scene.run_id;
+  // Only a reload is sure to leave nothing of the last run in any panel.
+  if (event.scene.run_id && event.scene.run_id !== runId) return location.reload();
   const { scene, at_s: at } = (latest = event);
+  if (scene.actions.includes("dashboard")) goToNode();
   showAccess(null);
   training.add(event);
   colours.learn(scene);
@@ -69,6 +76,12 @@ function show(event) {
   showNodes(scene);
 }
 
+/** Leave the page of a stopped run for that of the node which has started. Each event tries again. */
+async function goToNode() {
+  const answer = await post("dashboard").then((response) => response.json(), () => null);
+  if (answer) location.replace(answer.url);
+}
+
 /** `lost` says why no events arrive, if none do. */
 function showAccess(lost) {
   const { scene, instance } = latest;
@@ -77,8 +90,10 @@ function showAccess(lost) {
   if (lost) [document.title, part("phase").textContent] = ["Gossamer: not responding", "not responding"];
   part("lost").hidden = !obstacle;
   setWithCommands(part("lost"), obstacle ? OBSTACLES[obstacle](scene.commands) : "");
-  showControls(scene, !obstacle);
-  comparison.show(scene, !obstacle);
+  // The error of a click or a question is shown until any of these changes.
+  const situation = JSON.stringify([instance, obstacle, scene.actions, scene.is_paused, scene.verdict]);
+  showControls(scene, !obstacle, situation);
+  comparison.show(scene, !obstacle, situation);
 }
 
 addEventListener("token", () => document.body.classList.contains("stale") || showAccess(null));

@@ -35,7 +35,8 @@ export class Swarm {
     for (const dot of dots) {
       const { done, words, title } = this.moving.get(dot.key);
       title.textContent = `${dot.name}: ${dot.state}`;
-      const share = scene.steps_total ? Math.min(100, (100 * dot.step) / scene.steps_total) : 0;
+      const taken = scene.steps_total ? Math.min(100, (100 * dot.step) / scene.steps_total) : 0;
+      const share = scene.is_finished ? 100 : taken;
       done.setAttribute("stroke-dasharray", `${share} 100`);
       done.setAttribute("visibility", share ? "visible" : "hidden");
       const isTraining = dot.loss != null && !["idle", "finished"].includes(dot.state);
@@ -65,6 +66,7 @@ export class Swarm {
       });
     });
     this.svg.replaceChildren(...lines, ...dots.map((dot) => this.dot(dot, places.get(dot.key), colours)));
+    for (const dot of dots) keepInside(this.moving.get(dot.key).name, places.get(dot.key).x, width);
   }
 
   dot(dot, { x, y, size }, colours) {
@@ -77,12 +79,19 @@ export class Swarm {
     const words = shape("text", { class: "quiet", y: labelY + 13, "text-anchor": "middle" });
     group.append(shape("circle", { ...ring, class: "track" }), done);
     group.append(shape("circle", { r: size * 0.62, class: "core", "stroke-width": 1.5 }));
-    if (size > 8) group.append(shape("text", { y: labelY, "text-anchor": "middle" }, cut(dot.name)), words);
+    const name = shape("text", { y: labelY, "text-anchor": "middle" }, cut(dot.name));
+    if (size > 8) group.append(name, words);
     const title = shape("title");
     group.append(title);
-    this.moving.set(dot.key, { done, words, title });
+    this.moving.set(dot.key, { done, name, words, title });
     return group;
   }
+}
+
+/** Shift a label that is centered at `x`, so that all of it is within `width`. */
+function keepInside(label, x, width) {
+  const half = label.getComputedTextLength() / 2 + 2;
+  label.setAttribute("x", Math.max(half, Math.min(x, width - half)) - x);
 }
 
 function cut(name) {

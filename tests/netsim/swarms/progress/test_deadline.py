@@ -68,7 +68,7 @@ def test_short_decay_fits_the_run(trained_s, step_s, merge_s, expected_s):
 
 def test_short_decay_without_a_speed_is_skipped_unless_training_is_about_to_go_on():
     assert short_decay_s(500, 0.0, is_paused=False) == UNTIMED_DECAY_S
-    assert short_decay_s(500, 0.0, is_paused=True) == short_decay_s(0, 0.0, is_paused=False) == 0
+    assert short_decay_s(0, 0.0, is_paused=False) == 0
 
 
 def test_plain_finish_completes_the_decay_and_is_not_put_off_by_asking_again():
@@ -88,17 +88,26 @@ def test_plain_finish_completes_the_decay_and_is_not_put_off_by_asking_again():
     assert simulate(script, machines=2, spec=RUN, step_s=2) == []
 
 
-@pytest.mark.parametrize("spec", [RUN, EXCHANGING], ids=["paused", "fixed-schedule"])
-def test_plain_finish_ends_at_once_if_nothing_can_decay(spec):
+def test_plain_finish_is_refused_while_no_member_trains():
     async def script(world):
         node = await world.start(0)
         await trio.sleep(40)
-        if spec is RUN:
-            world.pause(0)
-            await trio.sleep(10)
+        world.pause(0)
+        await trio.sleep(10)
+        with pytest.raises(GossamerError, match="cannot decay"):
+            node.mode.request_finish(cancel=False, in_s=None)
+        assert node.mode.request_finish(cancel=False, in_s=0).ends_in_s == 0
+
+    assert simulate(script, machines=1, spec=RUN, step_s=2) == []
+
+
+def test_plain_finish_ends_a_fixed_schedule_at_once():
+    async def script(world):
+        node = await world.start(0)
+        await trio.sleep(40)
         assert node.mode.request_finish(cancel=False, in_s=None).ends_in_s == 0
 
-    assert simulate(script, machines=1, spec=spec, step_s=2) == []
+    assert simulate(script, machines=1, spec=EXCHANGING, step_s=2) == []
 
 
 def test_run_with_a_fixed_schedule_refuses_a_deadline():

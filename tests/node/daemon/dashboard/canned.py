@@ -101,11 +101,12 @@ class EchoModel:
     async def _answer(self, side, question, send):
         if (side, question) == ("tuned", "fail"):
             raise GossamerError("it is paused", fix="gossamer resume")
-        await send(ChatPart(text=f"{side}: {question}"))
+        which = "base" if side == "base" else "anchor"
+        await send(ChatPart(text=f"{side}: {question}", which=which))
         while question == "endless":
             await trio.sleep(self.PART_S)
             await send(ChatPart(text="."))
-        return ChatReply(context=64, which="base" if side == "base" else "anchor")
+        return ChatReply(context=64, which=which)
 
 
 @contextlib.contextmanager

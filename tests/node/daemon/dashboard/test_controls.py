@@ -14,18 +14,20 @@ from urllib.request import urlopen
 
 import pytest
 import trio
+from msgspec.structs import replace
 
 from gossamer.common.errors import GossamerError
 from gossamer.node.daemon.control.socket import Finish, Pause, Resume, Start
 from gossamer.node.daemon.dashboard.access import is_from_own_user
 from gossamer.node.daemon.dashboard.local_node import LocalNodeSource, actions_offered
+from gossamer.node.daemon.dashboard.side_by_side import QUESTION_CHARS_MAX
 from gossamer.node.daemon.monitoring.http_server import BODY_BYTES_MAX, Endpoints
 from gossamer.node.history.run_history import RunHistory
 from gossamer.node.home.disk import LocalDisk
 from gossamer.node.result.comparison import Comparison
 from gossamer.node.result.examples import EXAMPLES_FILE, Example
 from gossamer.node.result.report import run_result
-from gossamer.node.status import FinishVotes, PauseStatus, WaitStatus
+from gossamer.node.status import FinishVotes, PaceStatus, PauseStatus, WaitStatus
 from gossamer.training.spec.run_spec import parse_run_spec
 from tests.cli.fake_node import PEERS, RECORDS, custom_status, status_of
 from tests.node.daemon.dashboard.canned import (
@@ -46,6 +48,7 @@ RESULT = run_result(SPEC, Comparison(before=4.5, after=2e-7), RunHistory())
 EXAMPLE = Example(
     **{field: f"confidential {field} {MARKUP}" for field in ("question", "expected", "before", "after")}
 )
+PACE = PaceStatus(interval_steps=9, interval_s=1, own_interval_s=1, own_limit="steps", is_slow=False)
 on_linux = pytest.mark.skipif(sys.platform != "linux", reason="reads Linux's table of sockets")
 
 
@@ -75,7 +78,7 @@ class Node:
 
     async def resume(self, request):
         self.requests.append(request)
-        self.status = status_of(0)
+        self.status = status_of(0, pace=PACE)
 
     async def start(self, request):
         self.requests.append(request)
@@ -83,7 +86,8 @@ class Node:
 
     async def finish(self, request):
         self.requests.append(request)
-        return FinishVotes(votes=1, votes_needed=2)
+        self.status = replace(self.status, finish=FinishVotes(votes=1, votes_needed=2))
+        return self.status.finish
 
     async def invite(self, request):
         self.requests.append(request)
@@ -125,7 +129,7 @@ def request(node, action, method="POST", body=None, **changes):
         connection.close()
 
 
-@pytest.mark.parametrize("action", ["pause", "resume", "invite", "start", "finish"])
+@pytest.mark.parametrize("action", ["pause", "resume", "invite", "start", "finish", "finish-now"])
 def test_an_action_needs_a_post_from_the_page_with_its_token(node, action):
     assert request(node, action, "GET")[0] == 405
     assert request(node, action, "OPTIONS")[0] == 405
@@ -208,7 +212,7 @@ def test_only_a_node_with_a_trainer_offers_to_pause():
         custom_status(),
         status_of(0, records=RECORDS),
     ):
-        assert {*actions_offered(status)} - {"finish"} == {"invite"}
+        assert {*actions_offered(status)} - {"finish", "finish-now"} == {"invite"}
     assert actions_offered(status_of(0, phase="stopping")) == []
 
 
@@ -298,12 +302,24 @@ def test_answers_arrive_as_text_and_can_be_stopped(chromium, node):
         ask(page, "endless")
         page.wait_for_selector(".tuned .answer:has-text('endless..')")
         button(page, "Stop").click()
+        page.wait_for_selector(".tuned .note:has-text('own weights'):has-text('Stopped')")
         ask(page, MARKUP)
         button(page, "Stop").wait_for(state="hidden")
         assert page.locator(".answer").all_inner_texts() == [f"base: {MARKUP}", f"tuned: {MARKUP}"]
         assert page.locator("img, body script").count() == 0
         ask(page, "fail")
         page.wait_for_selector(".tuned .note code:text-is('gossamer resume')")
+        button(page, "Pause").click()
+        page.wait_for_selector(".tuned .note", state="hidden")
+
+
+@pytest.mark.system
+def test_a_refused_question_shows_only_the_reason(chromium, node):
+    with chromium.new_page() as page:
+        page.goto(node.url)
+        ask(page, "x" * (QUESTION_CHARS_MAX + 1))
+        page.wait_for_selector(".remark:has-text('characters')")
+        assert page.locator(".answers .note").all_text_contents() == ["", ""]
 
 
 def focused(page):
@@ -339,7 +355,7 @@ def test_on_a_narrow_screen_the_keyboard_reaches_every_control_and_keeps_its_foc
             for choice in choices:
                 press(page, choice)
             assert focused(page) == name
-        page.wait_for_selector("#notice:has-text('1 more member must run')")
+        page.wait_for_selector("#state:has-text('1 more member must run')")
         assert [type(each) for each in node.requests if isinstance(each, Start | Finish)] == [Start, Finish]
 
         busy = {"curve": CURVE, "contributions": CONTRIBUTIONS, "problems": ["a full disk: gossamer stop"]}

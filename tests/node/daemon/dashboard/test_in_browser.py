@@ -106,7 +106,13 @@ def test_markup_from_peers_is_shown_as_text(chromium: Any) -> None:
 def test_held_out_curve_contributions_and_time_remaining_are_shown(chromium: Any) -> None:
     hostile = replace(CONTRIBUTIONS.members[2], name=MARKUP)
     contributions = replace(CONTRIBUTIONS, members=[*CONTRIBUTIONS.members[:2], hostile])
-    node = watched(peers=[member(B, name="Bo")], curve=CURVE, contributions=contributions, remaining_s=720.0)
+    node = watched(
+        peers=[member(B, name="Bo")],
+        curve=CURVE,
+        contributions=contributions,
+        remaining_s=720.0,
+        next_point_in_s=300.0,
+    )
     with running_dashboard(ScriptedSource([node])) as url, window(chromium, url) as page:
         assert page.locator("#loss li").all_inner_texts() == ["Bo (BBBBBBBB) 2.8000", "node-1 2.7500"]
         assert {"step", "loss per byte (log scale)", "0", "50"} <= set(
@@ -117,6 +123,7 @@ def test_held_out_curve_contributions_and_time_remaining_are_shown(chromium: Any
             "latest 2.5000 at merge 9, rising",
             "best 2.0000 at merge 4",
         ]
+        assert page.locator("#held-out small").inner_text().endswith("next point in about 5m")
         best, points = page.locator("#held-out circle.best"), page.locator("#held-out .point")
         assert best.get_attribute("cx") == points.nth(1).get_attribute("cx")
         cells = [text.strip() for text in page.locator("#contributions td").all_inner_texts()]
@@ -181,6 +188,13 @@ def test_page_fits_a_phone_screen(chromium: Any, scheme: str) -> None:
     text = GeneratedSample("", "x" * 300, 0.0)
     with running_dashboard(ScriptedSource([snapshot], text)) as url, window(chromium, url, **phone) as page:
         assert page.evaluate("document.documentElement.scrollWidth") == 320
+        names = page.locator("#swarm text").evaluate_all(
+            "all => all.map(each => each.getBoundingClientRect())"
+        )
+        frame = page.locator("#swarm svg").bounding_box()
+        assert all(
+            frame["x"] <= each["left"] <= each["right"] <= frame["x"] + frame["width"] for each in names
+        )
         ground = page.evaluate("getComputedStyle(document.body).backgroundColor")
         assert (min(map(int, re.findall(r"\d+", ground))) < 128) is (scheme == "dark")
 

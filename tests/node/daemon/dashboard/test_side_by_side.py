@@ -34,10 +34,10 @@ async def parts_of(comparison, question, **options):
 async def test_both_models_get_the_same_bounded_request():
     model = EchoModel()
     assert await parts_of(SideBySide(model.chat, status, str), b" hi\xff") == [
-        AnswerPart("tuned", "tuned: hi\ufffd"),
-        AnswerPart("tuned", finish_reason="stop", weights="merge 7, at 50% of the run, 50 steps taken here"),
-        AnswerPart("base", "base: hi\ufffd"),
-        AnswerPart("base", finish_reason="stop", weights="the weights before training"),
+        AnswerPart("tuned", "tuned: hi\ufffd", weights="merge 7, at 50% of the run, 50 steps taken here"),
+        AnswerPart("tuned", finish_reason="stop"),
+        AnswerPart("base", "base: hi\ufffd", weights="the weights before training"),
+        AnswerPart("base", finish_reason="stop"),
     ]
     assert [(chat.temperature, chat.max_tokens) for chat in model.requests] == [(0, ANSWER_TOKENS_MAX)] * 2
 
@@ -52,7 +52,7 @@ async def test_one_model_answers_although_the_other_fails():
     parts = await parts_of(SideBySide(EchoModel().chat, status, lambda text: f"{text} --home h"), b"fail")
     assert parts[:2] == [
         AnswerPart("tuned", error="it is paused; gossamer resume --home h"),
-        AnswerPart("base", "base: fail"),
+        AnswerPart("base", "base: fail", weights="the weights before training"),
     ]
 
 
