@@ -46,7 +46,6 @@ nav:
       - Learning from private data: PRIVACY.md
       - Teaching a language: TEACHING.md
       - Pretraining: PRETRAINING.md
-      - Building on a trained model: NEXT-STEPS.md
       - Data: DATA.md
       - Joining: JOINING.md
       - Your own loop: OWN-LOOP.md

@@ -1,10 +1,4 @@
-"""Plans large models for common graphics cards, and writes the table in docs/HARDWARE.md.
-
-Usage: ``python -m benchmarks.memory.cards``
-"""
-
-import re
-from pathlib import Path
+"""Common graphics cards, and the form in which a node holds large models on each."""
 
 from benchmarks.memory.models import (
     FOUR_BIT,
@@ -16,14 +10,12 @@ from benchmarks.memory.models import (
     workload_for,
 )
 from gossamer.training.devices.capabilities import DeviceCapabilities
-from gossamer.training.inner.memory.memory_estimate import memory_needed
 from gossamer.training.inner.memory.memory_plan import FitError
 from gossamer.training.inner.planner import plan_memory
 from gossamer.training.inner.workload import Workload
 from gossamer.training.models.formats.table import label_of
 
 GIB = 1 << 30
-PAGE = Path(__file__).parents[2] / "docs" / "HARDWARE.md"
 SIZES_GB = (8, 12, 16, 24)
 RESERVED_BYTES = 600 << 20
 """What the driver and the CUDA context occupy."""
@@ -36,24 +28,20 @@ def card(size_gb: int) -> DeviceCapabilities:
     return DeviceCapabilities("cuda", free, fast_bf16=True, fast_integers=True, host_memory=FREE_RAM_BYTES)
 
 
-def table() -> str:
-    rows = {
+def rows() -> list[list[str]]:
+    jobs = {
         f"{name}, all weights": workload_for(config, spec_of(rank=None))
         for name, config in FULLY_TUNED.items()
     }
-    rows["Gemma 4 E2B"] = workload_for(GEMMA_4_E2B, spec_of(whitened=True))
-    rows |= {name: workload_for(config, spec_of(whitened=True)) for name, config in MODELS.items()}
+    jobs["Gemma 4 E2B"] = workload_for(GEMMA_4_E2B, spec_of(whitened=True))
+    jobs |= {name: workload_for(config, spec_of(whitened=True)) for name, config in MODELS.items()}
     largest = MODELS["Llama-3.1-70B"] | FOUR_BIT
-    rows["Llama-3.1-70B, 4-bit checkpoint"] = workload_for(largest, spec_of(whitened=True))
-    rows["The same with rank 4"] = workload_for(largest, spec_of(rank=4, whitened=True))
-    rows["The same with rank 16 and AdamW"] = workload_for(largest, spec_of())
+    jobs["Llama-3.1-70B, 4-bit checkpoint"] = workload_for(largest, spec_of(whitened=True))
     for name in ("Qwen3-4B", "Qwen3-8B"):
         spec = continued_pretraining_spec(MODELS[name])
-        rows[f"{name}, continued pretraining"] = workload_for(MODELS[name], spec)
+        jobs[f"{name}, teaching"] = workload_for(MODELS[name], spec)
     cells = [["Model", *(f"{size} GB" for size in SIZES_GB)]]
-    cells += [[name, *(_cell(card(size), work) for size in SIZES_GB)] for name, work in rows.items()]
-    lines = [f"| {' | '.join(row)} |\n" for row in cells]
-    return "".join([lines[0], "|---" * len(cells[0]) + "|\n", *lines[1:]])
+    return cells + [[name, *(_cell(card(size), work) for size in SIZES_GB)] for name, work in jobs.items()]
 
 
 def _cell(machine: DeviceCapabilities, work: Workload) -> str:
@@ -63,18 +51,6 @@ def _cell(machine: DeviceCapabilities, work: Workload) -> str:
         return "No"
     dtype = label_of(plan.base_dtype)
     if not plan.stream_from:
-        return f"{dtype}, {memory_needed(machine, work, plan) / GIB:.1f} GiB"
+        return dtype
     share = 1 - plan.resident_layers / len(work.layers)
     return f"{dtype}, {share:.0%} from {'RAM' if plan.stream_from == 'ram' else 'disk'}"
-
-
-def updated_page() -> str:
-    page, count = re.subn(
-        r"^\| Model \| 8 GB .*\n(\|.*\n)*", lambda _: table(), PAGE.read_text(), flags=re.MULTILINE
-    )
-    assert count == 1, f"{PAGE} has no table of cards"
-    return page
-
-
-if __name__ == "__main__":
-    PAGE.write_text(updated_page())

@@ -177,7 +177,7 @@ def main() -> None:
     if len(sys.argv) != 2:
         sys.exit(__doc__)
     if missing := [name for name in ("apt-get", "dpkg-deb", "micromamba") if not shutil.which(name)]:
-        sys.exit(f"Installing Wine needs {' and '.join(missing)}. See docs/STATUS.md.")
+        sys.exit(f"Installing Wine needs {' and '.join(missing)}. See CONTRIBUTING.md.")
     folder = Path(sys.argv[1]).resolve()
     folder.mkdir(parents=True, exist_ok=True)
     with tempfile.TemporaryDirectory(dir=folder) as scratch:

@@ -25,7 +25,7 @@ from gossamer.training.spec.run_spec import RunSpec
 MILLIONS = 362
 """The size of SmolLM2-360M."""
 TOKENS_PER_S = 40_900
-"""The speed that ``benchmarks.throughput.pretraining_estimate`` gives an RTX 4090 on that model."""
+"""The speed that ``benchmarks.throughput.table`` gives an RTX 4090 on that model."""
 CONTEXT = 2048
 TOKENS_PER_VALUE = 20
 PARTITIONS = 32

@@ -11,7 +11,7 @@ from gossamer.training.spec.run_spec import RunSpec
 from gossamer.training.spec.sections import UpdateWire
 
 REAL_TOKENS_PER_S = 40_900
-"""An RTX 4090 on a 360M model, by the trace of ``benchmarks.throughput.pretraining_estimate``."""
+"""An RTX 4090 on a 360M model, according to ``benchmarks.throughput.table``."""
 ALONE_S = TOKENS_PER_PARAMETER * MILLIONS * 1e6 / REAL_TOKENS_PER_S
 
 

@@ -85,10 +85,6 @@ def test_towers_are_counted_but_not_as_layers(tmp_path):
     assert work.other.total > model.model.vision_tower.num_parameters()
 
 
-def test_the_table_of_cards_is_up_to_date():
-    assert cards.PAGE.read_text() == cards.updated_page(), "run: python -m benchmarks.memory.cards"
-
-
 def test_muon_needs_less_memory_and_more_time_than_adamw():
     spec, plan = spec_of(rank=None), MemoryPlan("fp32", "bf16", rows=2)
     config = MODELS["Qwen3-0.6B"] | {"num_hidden_layers": 2}
