@@ -1,6 +1,6 @@
 """NodeStatus: an immutable snapshot of a node, shared by ``status``, ``--json``, the live views and tests."""
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from enum import StrEnum
 from typing import Literal
 
@@ -13,6 +13,8 @@ from gossamer.node.version import VERSION
 from gossamer.training.privacy.spent import PrivacySpent
 
 LABELS_MAX = 6
+DEADLINE_SHARE = 0.9
+"""A run that needs less of the time until a deadline is clearly not bound by it."""
 
 
 class Phase(StrEnum):
@@ -479,9 +481,9 @@ class StewardStatus(msgspec.Struct, frozen=True, kw_only=True):
     """The merge to which the run has yet to return."""
 
 
-def stewards_text(peers: Sequence[str]) -> str:
+def stewards_text(peers: Sequence[str], names: Mapping[str, str]) -> str:
     """Describe who decides about a run, for a volunteer. Returns an empty string if its members vote."""
-    labels = ", ".join(member_label(peer, "") for peer in peers)
+    labels = ", ".join(member_label(peer, names.get(peer, "")) for peer in peers)
     return (
         labels and f"{labels} can end the run, roll it back and block members, but not control your machine"
     )
@@ -761,8 +763,13 @@ class NodeStatus(msgspec.Struct, frozen=True, kw_only=True):
         if (stewards := self.stewards) is None:
             return []
         texts = [f"the run ends in {duration(stewards.ends_in_s)}"] if stewards.ends_in_s else []
+        if self.ends_before(stewards.ends_in_s):
+            texts = [f"a deadline in {duration(stewards.ends_in_s or 0)}, which cannot lengthen the run"]
         texts += [f"the run returns to merge {stewards.rollback_to}"] if stewards.rollback_to else []
         return texts + ([f"blocked: {self._labels(stewards.blocked)}"] if stewards.blocked else [])
+
+    def ends_before(self, deadline_s: float | None) -> bool:
+        return bool(deadline_s and self.remaining_s and self.remaining_s < DEADLINE_SHARE * deadline_s)
 
     def _labels(self, peers: Sequence[str]) -> str:
         names = {each.peer: each.name for each in self.peers}

@@ -1,7 +1,7 @@
 """Commands that control or query a running node through its control socket."""
 
 import threading
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import Annotated, Any
 
 import typer
 from rich.live import Live
@@ -18,11 +18,7 @@ from gossamer.common.formatting import pluralize
 from gossamer.common.system import shell
 from gossamer.node.daemon.process.signals import STOP_S_MAX
 from gossamer.node.description.texts import finish_text
-from gossamer.node.status import FinishVotes, MergePreview, MergeReport, NodeStatus
-
-if TYPE_CHECKING:
-    pass
-
+from gossamer.node.status import FinishVotes, MergePreview, MergeReport, NodeStatus, remaining_text
 
 MERGE_TIMEOUT_S = 150.0
 REFRESH_S = 2.0
@@ -114,7 +110,7 @@ def finish(
     """End the run for all members, after a short decay of the learning rate.
 
     The decay takes about a tenth of the time trained so far, and at most an hour. In a run with stewards, any of them
-    decides alone, and can move or cancel a deadline.
+    decides alone, and can move or cancel a deadline. No deadline lengthens a run.
 
     Otherwise it takes effect once half of the members have asked. An agreed time can be brought forward, but not put
     off. With --now, a request lasts until its node stops.
@@ -129,6 +125,8 @@ def finish(
     request = Finish(cancel=cancel, in_s=0.0 if now else in_s)
     answer: FinishVotes = common.request("finish", request, result_type=FinishVotes)
     common.print(answer, finish_text(answer, " --now" if now else " --in TIME" if in_s else ""))
+    if in_s and (current := common.request("status", result_type=NodeStatus)).ends_before(in_s):
+        common.warn(f"note     a deadline cannot lengthen a run, and this one has {remaining_text(current)}")
 
 
 @command(merge_app, "now")

@@ -79,6 +79,8 @@ def invite(
         )
     elif answer["secret"]:
         common.hint("next     send it over a private channel; there: gossamer join -    and paste it")
+    elif options := answer.get("join_options"):
+        common.hint(f"next     announce it; there: gossamer join 'INVITE'{options}")
 
 
 def _poll_invite(common: CommandContext, request: MakeInvite) -> dict[str, Any]:

@@ -217,6 +217,7 @@ def _needs_consent(
     """Return whether a user at a terminal is about to join strangers in a run that is new to this home."""
     if request.is_supervised or request.is_rendezvous or not config.train:
         return False
-    is_public = bool(swarm.addresses) and (swarm.is_listed or config.public)
+    is_open = swarm.invite is not None and swarm.invite.credential is None
+    is_public = bool(swarm.addresses) and (is_open or swarm.is_listed or config.public)
     is_attended = can_ask() and sys.stderr.isatty() and not common.json
     return is_public and is_attended and not (common.home.run_folder(swarm.run) / SPEC_FILE).exists()

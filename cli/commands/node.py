@@ -123,7 +123,7 @@ def join(
     """Join a swarm by invite, run id or name.
 
     Creates an identity if needed, fetches the run spec and the model from the members, and starts training.
-    On a terminal, it first shows a public swarm as `gossamer swarms show` does, and asks.
+    On a terminal, it first shows a swarm that is open to anyone, as `gossamer swarms show` does, and asks.
     """
     from gossamer.cli.commands import launch
 

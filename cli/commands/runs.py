@@ -36,6 +36,8 @@ class RunSummary(msgspec.Struct, frozen=True, kw_only=True):
     model: str
     step: int
     """Of the newest checkpoint."""
+    run_step: int
+    """How many of ``steps_total`` the whole run has behind it."""
     steps_total: int
     """0 if the members' own programs decide."""
     loss: float | None
@@ -183,9 +185,7 @@ def _confirm(run: RunSummary) -> None:
 def _progress(run: RunSummary) -> str:
     if run.is_finished and run.step < run.steps_total:  # Other members took the rest, or it ended early.
         return f"{run.step:,}, finished"
-    return (
-        f"{min(run.step, run.steps_total):,} of {run.steps_total:,}" if run.steps_total else f"{run.step:,}"
-    )
+    return f"{run.run_step:,} of {run.steps_total:,}" if run.steps_total else f"{run.step:,}"
 
 
 def _open(home: Home, run: PastRun) -> StoredRun:
@@ -203,6 +203,7 @@ def _summary(home: Home, run: StoredRun) -> RunSummary:
         run_id=run.id.hex(),
         model=_model_text(spec.model),
         step=run.own_step,
+        run_step=run.own_step if spec.is_custom else run.step,
         steps_total=0 if spec.is_custom else spec.train.steps,
         loss=run.losses.after,
         bytes=_size_of(folder),

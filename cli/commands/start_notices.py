@@ -54,7 +54,7 @@ def print_resolved(common: CommandContext, start: NodeStart) -> None:
     if start.config.public and start.started_by != "program":
         if start.spec is not None:
             _warn_without_stewards(common, start.spec)
-            _recommend_keeper(common)
+            _recommend_keeper(common, start.join_options)
         elif past := past_run(start.home, start.run_id):
             _warn_without_stewards(common, past.spec)
     print_public_network(common, start.config)
@@ -92,7 +92,9 @@ def print_access(common: CommandContext, prepared: Prepared, request: StartReque
         )
     if key_file.exists() and start.config.advertise:
         common.hint("advertise this setting has no effect, because the run is private")
-    if not (key_file.exists() or start.config.public or start.config.allow or request.private is False):
+    spec = start.spec or ((past := past_run(start.home, start.run_id)) and past.spec)
+    is_meant_open = start.config.public or request.private is False or (spec and is_for_strangers(spec))
+    if not (key_file.exists() or start.config.allow or is_meant_open):
         common.warn(
             "open      anyone who reaches this node can join the run, and gets its model and any shared data\n"
             "fix       to close it, stop, and then: gossamer run --private\n"
@@ -132,9 +134,9 @@ def print_joining(
     common.hint(f"visible   {VISIBLE}")
 
 
-def _recommend_keeper(common: CommandContext) -> None:
+def _recommend_keeper(common: CommandContext, options: str) -> None:
     common.hint("keeper    while this node is off, volunteers may have to wait, and their work may be lost")
-    common.hint("          on a machine that is always on, run: gossamer join 'INVITE' --no-train")
+    common.hint(f"          on a machine that is always on, run: gossamer join 'INVITE' --no-train{options}")
 
 
 def print_public_network(common: CommandContext, config: NodeConfig) -> None:

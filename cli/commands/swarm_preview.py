@@ -119,6 +119,7 @@ def _preview(
         needs_program=spec.is_custom,
         for_strangers=is_for_strangers(spec),
         stewards=list(spec.stewards or ()),
+        names=visit.names,
         is_one_byte=bool(spec.one_byte),
         steps_total=0 if spec.is_custom else spec.train.steps,
     )

@@ -92,7 +92,7 @@ def show(
     preview = preview_swarm(common, config, found)
     common.print(preview, escape(preview_text(preview, config, common.target.adapt)))
     if preview.fits is not False and not (preview.needs_program or preview.is_full):
-        target = "'INVITE'" if found.invite else preview.run_id[:16] + _options(source, public, bootstrap)
+        target = ("'INVITE'" if found.invite else preview.run_id[:16]) + _options(source, public, bootstrap)
         data = " --data PATH" if preview.needs_own_data and config.data_path is None else ""
         common.hint(f"next      join it: gossamer join {target}{data}")
 

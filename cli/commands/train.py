@@ -1,5 +1,6 @@
 """``gossamer train new`` and ``gossamer train continue``: write the run spec of a new run."""
 
+import os
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -172,7 +173,7 @@ def continue_last(
     from gossamer.node.runs.continuations import note_continuation
     from gossamer.node.runs.lineage import training_through
     from gossamer.node.runs.past_runs import last_stored_run
-    from gossamer.node.runs.run_options import member_options
+    from gossamer.node.runs.run_options import load_run_config, member_options, read_options
     from gossamer.node.runs.stored_run import StoredRun
 
     check_not_exists(file)
@@ -255,7 +256,8 @@ def continue_last(
     lines += view.unstated_lines(spec)
     if as_before := kept.for_spec(spec).as_flags():
         lines.append(f"options  as before: {as_before}")
-    options = [*view.data_flags(spec, data, flags.columns), *flags.for_run(), *consent]
+    public = read_options(home, past.id).public_flags(load_run_config(home, past.id, os.environ).config)
+    options = [*view.data_flags(spec, data, flags.columns), *flags.for_run(), *consent, *public]
     lines += [
         f"written  {file}: {spec.train.steps:,} more steps",
         f"next     {shell.join(['gossamer', 'run', '--run', str(file), *options])}",

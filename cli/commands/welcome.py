@@ -12,6 +12,7 @@ from gossamer.common.errors import GossamerError
 from gossamer.node.daemon.control.socket import MakeInvite
 from gossamer.node.daemon.monitoring.terminal import TERMINAL
 from gossamer.node.data_text import shared_text
+from gossamer.p2p.identity.invite import utc_text
 from gossamer.training.spec.run_spec import RunSpec
 from gossamer.training.spec.sections import StdlibDataSpec
 
@@ -55,13 +56,14 @@ async def welcome(common: CommandContext, context: DaemonContext, *, prints_invi
 
 def _show_line_to_paste(common: CommandContext, spec: RunSpec, answer: dict[str, Any]) -> None:
     data = "" if spec.shared_data or isinstance(spec.data, StdlibDataSpec) else " --data PATH"
+    data += answer["join_options"]
     if answer["secret"]:  # All users of a machine can read its command lines, so it is pasted at a prompt.
         how, line = f"a friend runs `gossamer join -{data}` and pastes this secret:", answer["invite"]
     else:  # Double quotes work in every shell.
         how, line = "a friend joins with this command:", f'gossamer join "{answer["invite"]}"{data}'
     TERMINAL.show([("invite", how)])
     sys.stderr.write(f"{line}\n")
-    audience = _AUDIENCES[answer["audience"]]
+    audience = f"{_AUDIENCES[answer['audience']]}, until {utc_text(answer['expires_unix_s'])}"
     if answer["audience"] != "anyone":
         audience += common.target.adapt("; to reach others, see: gossamer invite")
     TERMINAL.show([("works for", audience)])
@@ -77,6 +79,7 @@ def _print_invite(common: CommandContext, spec: RunSpec, answer: dict[str, Any])
     else:  # On a terminal, only standard error keeps clear of the status line.
         stream = sys.stderr if sys.stdout.isatty() and sys.stderr.isatty() else sys.stdout
         print(answer["invite"], file=stream, flush=True)
+    common.hint(f"expires  {utc_text(answer['expires_unix_s'])}; for longer: gossamer invite --expires 30d")
     network = msgspec.convert(answer["network"], NetworkFacts)
     for line in advice(answer["audience"], network, answer["pending"]):
         common.hint(line)
@@ -89,4 +92,4 @@ def _print_invite(common: CommandContext, spec: RunSpec, answer: dict[str, Any])
         else "to the others"
     )
     join = "gossamer join -" if spec.shared_data else "gossamer join - --data PATH"
-    common.hint(f"next     send the invite above {how}; there: {join}")
+    common.hint(f"next     send the invite above {how}; there: {join}{answer['join_options']}")

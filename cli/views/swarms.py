@@ -40,6 +40,8 @@ class SwarmPreview(msgspec.Struct, frozen=True, kw_only=True):
     """True if the run has the rules that limit what newcomers can do."""
     stewards: list[str] = []
     """Those that the spec names. They may have appointed others."""
+    names: dict[str, str] = {}
+    """The display names of the members that have answered."""
     is_one_byte: bool = False
     state: str | None = None
     """``waiting``, ``training`` or ``finished``."""
@@ -125,7 +127,7 @@ def preview_text(preview: SwarmPreview, config: NodeConfig, adapt_commands: Call
         ("traffic", _traffic_text(preview)),
         ("limit", traffic_limit_text(config)),
         ("rules", _rules_text(preview)),
-        ("stewards", stewards_text(preview.stewards)),
+        ("stewards", stewards_text(preview.stewards, preview.names)),
         ("fits", f"{_FITS[preview.fits]}: {preview.fit_detail[:DETAIL_CHARS_MAX]}"),
         ("fix", adapt_commands(preview.fit_fix[:DETAIL_CHARS_MAX])),
     ]

@@ -12,11 +12,14 @@ from gossamer.gossip.discovery.address_book import parse_peer_address
 from gossamer.gossip.discovery.join_queries import fetch_spec
 from gossamer.gossip.discovery.messages import OVERVIEW_PROTOCOL, Overview, WantOverview
 from gossamer.gossip.discovery.transient_connections import TransientConnections
+from gossamer.gossip.presence.poller import ask_name
 from gossamer.p2p.streams.rpc import call
 from gossamer.p2p.transport import PeerId, PeerInfo, Transport
 
 LIMITS = Limits(dial_timeout_s=5.0)
 MEMBERS_ASKED_MAX = 4
+OTHERS_S = 1.0
+"""How long the first complete answer waits for the others, one of whom may be a steward."""
 CONCURRENT_RUNS = 8
 VISITS_S = 30.0
 """The time for all runs together."""
@@ -31,6 +34,8 @@ class Visit:
     """Rendezvous peers give none."""
     failures: list[str] = field(default_factory=list)
     """They may quote a peer."""
+    names: dict[str, str] = field(default_factory=dict)
+    """The display names of the members that have answered."""
 
 
 async def visit_runs(transport: Transport, addresses: Mapping[bytes, Sequence[str]]) -> dict[bytes, Visit]:
@@ -40,11 +45,10 @@ async def visit_runs(transport: Transport, addresses: Mapping[bytes, Sequence[st
     connections = TransientConnections(transport, inbound_max=0)
 
     async def ask(member: PeerInfo, run: bytes, asking: trio.CancelScope) -> None:
-        """The first complete answer cancels ``asking``."""
         try:
             async with connections.connect(member):
                 await _ask(transport, member.peer, run, visits[run])
-            asking.cancel()
+            asking.deadline = min(asking.deadline, trio.current_time() + OTHERS_S)
         except GossamerError as error:
             visits[run].failures.append(error.what)
 
@@ -74,5 +78,6 @@ async def _ask(transport: Transport, peer: PeerId, run: bytes, visit: Visit) -> 
     timeout_s = LIMITS.call_timeout_s
     reply = await fetch_spec(transport, peer, run, timeout_s=timeout_s)
     visit.spec, visit.is_full = reply.spec, bool(reply.is_full)
+    visit.names[peer] = await ask_name(transport, peer, run, LIMITS)
     want = WantOverview(run=run)
     visit.overview = await call(transport, peer, OVERVIEW_PROTOCOL, want, Overview, timeout_s=timeout_s)

@@ -154,5 +154,13 @@ async def ask_presence(transport: Transport, peer: PeerId, run: bytes, limits: L
     )
 
 
+async def ask_name(transport: Transport, peer: PeerId, run: bytes, limits: Limits) -> str:
+    """Return the valid display name of a connected peer, or an empty string if it gives none."""
+    try:
+        return trusted_name((await ask_presence(transport, peer, run, limits)).name)
+    except TransportError, MalformedMessage:
+        return ""
+
+
 def _proof(run: bytes, asker: PeerId, asked: PeerId) -> bytes:
     return blake3(f"{PRESENCE_PROTOCOL} {asker} {asked}".encode(), key=run).digest()

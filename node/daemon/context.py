@@ -128,7 +128,7 @@ async def open_daemon_context(
     run, spec, bootstrap = start.run_id, start.spec, start.bootstrap
     with home.lock():
         settings = LiveSettings(start)
-        startup.annotate = settings.annotate
+        startup.annotate, startup.join_options = settings.annotate, start.join_options
         identity = Identity.load(home.identity_file)
         await check_limit_files(home, run)
         for address in (*config.announce, *filter(parse_relay, config.listen)):  # These are sent to peers.

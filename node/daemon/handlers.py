@@ -47,6 +47,7 @@ from gossamer.node.model.requests import CompareBases, MeasureLoss, ScoreSample,
 from gossamer.node.model.results import with_result
 from gossamer.node.model.rounded_base import choose_base
 from gossamer.node.node import Node
+from gossamer.node.params import Params
 from gossamer.node.peers import stewards
 from gossamer.node.progress.pause import check_pausable, check_trains
 from gossamer.node.result.score_table import Scored, ScoreRow, rows_of_run, score_rows
@@ -107,10 +108,10 @@ class NodeHandlers(ContactHandlers):
             "pause": self.pause,
             "resume": self.resume,
             "merge_now": self.merge_now,
-            "block": self.block,
-            "appoint": self.appoint,
-            "rollback": self.rollback,
-            "finish": self.finish,
+            "block": partial(self._naming_stewards, self.block),
+            "appoint": partial(self._naming_stewards, self.appoint),
+            "rollback": partial(self._naming_stewards, self.rollback),
+            "finish": partial(self._naming_stewards, self.finish),
             "foretell_merge": self.preview_merge,
             "export": self.export,
             "evaluate": self.evaluate,
@@ -121,6 +122,13 @@ class NodeHandlers(ContactHandlers):
             "verify_logs": self.verify_logs,
             "attach": self._attach,
         }
+
+    async def _naming_stewards(self, handler: Handler, request: Params) -> object:
+        try:
+            return await handler(request)
+        except GossamerError as error:
+            error.why = self._recorder.history.with_names(error.why)
+            raise
 
     def snapshot(self) -> NodeStatus:
         status = self._with_time_left(describe(self._node, self._model.facts, self._name))

@@ -1,10 +1,12 @@
 """Logs what the run will cost a new member, before it downloads any weights or data."""
 
 from dataclasses import asdict
+from functools import partial
 
 from gossamer.common.background import in_thread
 from gossamer.common.formatting import format_bytes
 from gossamer.gossip.discovery.messages import FINISHED, Overview
+from gossamer.gossip.presence.poller import ask_name
 from gossamer.node.base.base import weights_ref
 from gossamer.node.base.footprints import training_footprint
 from gossamer.node.daemon.context import DaemonContext
@@ -16,6 +18,7 @@ from gossamer.node.estimates.write_budget import DAY_S
 from gossamer.node.home.config import NodeConfig
 from gossamer.node.runs.run_options import has_been_up
 from gossamer.node.status import stewards_text
+from gossamer.p2p.transport import PeerId
 from gossamer.training.devices.selection import resolve_device
 from gossamer.training.inner.workload import workload_of
 from gossamer.training.models.pretrained import Pretrained
@@ -45,7 +48,10 @@ async def log_costs(
     traffic = traffic_rows(spec, footprint.trained, await providers.overview(), context.config)
     rows = [("needs", str(needs)), *traffic]
     if spec.stewards:
-        announce("stewards", [("stewards", stewards_text(spec.stewards))], peers=spec.stewards)
+        connected = context.transport.peers() & set(map(PeerId, spec.stewards))
+        ask = partial(ask_name, context.transport, run=run_id(spec), limits=context.limits)
+        names = {str(peer): await ask(peer) for peer in connected}
+        announce("stewards", [("stewards", stewards_text(spec.stewards, names))], peers=spec.stewards)
     announce(
         "costs of joining", rows, **asdict(needs), traffic=[f"{label}: {text}" for label, text in traffic]
     )

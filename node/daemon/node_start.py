@@ -4,6 +4,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import KW_ONLY, dataclass, field
 from typing import TYPE_CHECKING, Literal
 
+from gossamer.common.system import shell
 from gossamer.node.home.config import NodeConfig
 from gossamer.node.home.config_file import LoadedConfig
 from gossamer.node.home.folder import Home
@@ -53,6 +54,12 @@ class NodeStart:
     def was_given(self, setting: str) -> bool:
         """Return whether the user has passed the option for ``setting`` to this very command."""
         return setting in (self.to_remember or RunOptions()).without(*self.inherited.settings).settings
+
+    @property
+    def join_options(self) -> str:
+        """Members with these keep a public run discoverable, also after this node has left."""
+        flags = (self.to_remember or RunOptions()).public_flags(self.config)
+        return "".join(f" {shell.quote(word)}" for word in flags)
 
     @property
     def spec(self) -> RunSpec | None:

@@ -51,6 +51,8 @@ class Startup:
         """Returns the problem that is delaying startup, or an empty string."""
         self.annotate: Callable[[NodeStatus], NodeStatus] = lambda status: status
         """Adds what the daemon knows to every status, before and after the node takes over."""
+        self.join_options = ""
+        """What follows an invite in the command that joins with it, each word after a space."""
         self.lobby: Lobby | None = None
         self.history: RunHistory | None = None
         self.page_url: str | None = None
@@ -76,8 +78,14 @@ class Startup:
         async def status(request: GetStatus) -> NodeStatus:
             return self.annotate(cast(NodeStatus, await handlers["status"](request)))
 
+        async def invite(request: MakeInvite) -> dict[str, Any]:
+            return self._with_options(await handlers["invite"](request))
+
         self.handlers.clear()
-        self.handlers.update({**handlers, "status": status, "dashboard": self.dashboard})
+        self.handlers.update({**handlers, "status": status, "invite": invite, "dashboard": self.dashboard})
+
+    def _with_options(self, answer: Any) -> dict[str, Any]:
+        return {**answer, "join_options": self.join_options}
 
     async def decline(self, _: Params) -> None:
         raise _not_yet()
@@ -123,7 +131,7 @@ class Startup:
         """Return an invite, usable once this node is up. Raises NoDaemon until it has an address and any key."""
         if self.ticket or not self.known_addresses():
             raise _not_yet()
-        return make_invite(self, request, self._wall_time_s)
+        return self._with_options(make_invite(self, request, self._wall_time_s))
 
     def known_addresses(self) -> Sequence[str]:
         return [*self._own_addresses()[:1], *self.bootstrap]

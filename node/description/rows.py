@@ -175,7 +175,8 @@ def _node_lines(status: NodeStatus) -> Lines:
     lines = []
     if status.refusals:
         reasons = (f"{reason} {count}" for reason, count in sorted(status.refusals.items()))
-        lines.append(("refused", ", ".join(reasons)))
+        keyless = "; nodes without the swarm key cannot give a name, and need a new invite: gossamer invite"
+        lines.append(("refused", ", ".join(reasons) + keyless * ("swarm-key" in status.refusals)))
     if changed := ", ".join(status.awaiting_restart):
         lines.append(
             ("config", f"awaiting a restart: {changed}    to apply: gossamer stop, then gossamer run")

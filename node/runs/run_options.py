@@ -74,6 +74,10 @@ class RunOptions(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
         words = [word for key, option in self.settings.items() for word in _flag(key, option.value)]
         return shell.join([*words, *_flag("bootstrap", self.public_bootstrap)])
 
+    def public_flags(self, config: NodeConfig) -> list[str]:
+        """Return what another command needs in order to be as public as a node with these options and ``config``."""
+        return ["--public", *_flag("bootstrap", self.public_bootstrap)] if config.public else []
+
     def to_bytes(self) -> bytes:
         return msgspec.json.format(msgspec.json.encode(self)) + b"\n"
 
@@ -129,7 +133,7 @@ def options_in_force(
 
 
 def member_options(home: Home, run: bytes | None) -> RunOptions:
-    """Return the options of ``run`` that carry over to a continued run, which is private. Raises ConfigError."""
+    """Return the options of ``run`` that carry over to a continued run by themselves. Raises ConfigError."""
     return _options_apart_from_data(home, run).without("public")
 
 

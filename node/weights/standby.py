@@ -215,13 +215,14 @@ class StandbyMembers:
                     await trio.sleep(DELIVERY_POLL_S)
                 await successors.wait_served()
         if self._has_met_others:
-            self.unshared = self._describe_unshared(height)
+            self.unshared = self._describe_unshared(height, is_served=successors.are_served())
 
-    def _describe_unshared(self, height: int) -> str:
+    def _describe_unshared(self, height: int, *, is_served: bool) -> str:
+        """A heartbeat shows only later that its author has the last merge."""
         head = self._chain.head_record
         is_own = head and {entry.peer for entry in head.record.contributors} == {self._contact.local}
         members = self._contact.members.members(trio.current_time())
-        if is_own and not any(self._holds(member.heartbeat, height) for member in members):
+        if is_own and not is_served and not any(self._holds(member.heartbeat, height) for member in members):
             return "latest merges"
         return (
             LAST_STEPS

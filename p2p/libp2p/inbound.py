@@ -84,8 +84,8 @@ class InboundUpgrader:
         except SwarmKeyMismatch as error:
             self._gater.refuse(
                 "swarm-key",
-                f"refused a connection from {origin}: {error}; to admit it, send it a new invite:"
-                " gossamer invite",
+                f"refused a connection from {origin}, before it could give its name: {error}; to admit it, send"
+                " it a new invite: gossamer invite",
             )
             return None
         except (OSError, GossamerError, trio.TooSlowError) as error:

@@ -146,7 +146,7 @@ EXPIRES_S_MAX = 100 * 365 * 86400
 
 
 class MakeInvite(Params, frozen=True, omit_defaults=True):
-    """``invite`` -> {invite, secret, expires_unix_s, audience, pending, network}: create an invite.
+    """``invite`` -> {invite, secret, expires_unix_s, audience, pending, network, join_options}: create one.
 
     It contains up to ``peers`` addresses. ``secret`` is true if it admits to a private swarm. With an
     ``expires_s`` of None, it never expires.

@@ -21,6 +21,7 @@ ONCE = ("model", "length", "shared", "data", "device")
 """These rows describe the run. The planner, the node and each restarted trainer may all know them."""
 WRAPPED = ("data", "device", "shared", "note", "why")
 """Other rows may hold a command, which must stay on one line to be copied."""
+ONLY_LOGGED = ("exc_info", "exception", "traceback", "logger")
 REMEMBERED_MAX = 64
 _COLORS = {"warning": "33", "warn": "33", "error": "31", "invite": "1;32", "finished": "1;32"}
 
@@ -51,9 +52,7 @@ class Terminal:
 
     def show_event(self, event: Mapping[str, Any]) -> None:
         """Show a log event as a note, a warning or an error. Tracebacks stay in the log."""
-        fields = {
-            key: value for key, value in event.items() if key not in ("exc_info", "exception", "traceback")
-        }
+        fields = {key: value for key, value in event.items() if key not in ONLY_LOGGED}
         level, text = fields.pop("level"), fields.pop("event")
         text = fields.pop("text", text)
         advice = [(key, str(fields.pop(key))) for key in ("why", "fix", "next") if key in fields]

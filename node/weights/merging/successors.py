@@ -30,13 +30,16 @@ class Successors:
 
     def are_waiting(self) -> bool:
         """Return whether members remain, and none of them is known to hold the last merge or a later one."""
+        return self._last is not None and bool(self._heights()) and not self.are_served()
+
+    def are_served(self) -> bool:
+        """Return whether a member that remains is known to hold the last merge or a later one."""
         if self._last is None:
             return False
         record, signers = self._last.record, {each.peer for each in self._last.acknowledgements}
-        heights = self._heights()
-        return bool(heights) and not any(
+        return any(
             peer in signers or height > record.height or self._held[peer] == len(record.moved)
-            for peer, height in heights.items()
+            for peer, height in self._heights().items()
         )
 
     async def wait_served(self) -> None:

@@ -1,6 +1,7 @@
 """Replaces the node of ``run`` and ``join`` with one that is up at once, and records how it was started."""
 
 from dataclasses import dataclass
+from functools import partial
 from types import SimpleNamespace
 
 import pytest
@@ -31,9 +32,10 @@ def record_starts(monkeypatch: pytest.MonkeyPatch) -> list[Start]:
     """A start with the device ``broken`` fails while it loads."""
     starts = []
 
-    async def invite(request):
+    async def invite(start, request):
         await trio.lowlevel.checkpoint()
-        return {"invite": INVITE, "secret": False, "audience": "anyone", "pending": [], "network": {}}
+        answer = {"invite": INVITE, "secret": False, "audience": "anyone", "pending": [], "network": {}}
+        return answer | {"expires_unix_s": request.expires_s, "join_options": start.join_options}
 
     def serve(start, *_):
         home, config = start.home, start.config
@@ -48,7 +50,7 @@ def record_starts(monkeypatch: pytest.MonkeyPatch) -> list[Start]:
             start=start,
             spec=spec,
             addresses=SimpleNamespace(pending=set()),
-            startup=SimpleNamespace(handlers={"invite": invite}),
+            startup=SimpleNamespace(handlers={"invite": partial(invite, start)}),
         )
         trio.run(start.on_up, context)
 

@@ -22,7 +22,7 @@ from gossamer.node.daemon.control.socket import Evaluate, HandOver, MakeInvite, 
 from gossamer.node.home.folder import Home
 from gossamer.node.model.chat_request import Sample
 from gossamer.node.model.export_request import Export
-from gossamer.node.status import WeightsDownload
+from gossamer.node.status import StewardStatus, WeightsDownload
 from tests.cli.fake_node import MERGE, PEERS, FakeNode, status_of
 
 pytestmark = pytest.mark.usefixtures("home")
@@ -132,6 +132,15 @@ def test_finish_says_whether_more_members_must_ask(gossamer, node):
     assert "ends as soon as" in gossamer("finish", "--now").out
     assert "1 more member" in gossamer("finish", "--cancel").out
     assert "ends within 6h" in gossamer("finish", "--in", "6h").out
+
+
+@pytest.mark.parametrize(("remaining_s", "is_idle"), [(720.0, True), (7 * 86400.0, False), (None, False)])
+def test_a_deadline_after_the_planned_end_is_not_shown_as_the_end(gossamer, node, remaining_s, is_idle):
+    stewards = StewardStatus(peers=[PEERS[0]], ends_in_s=7 * 86400.0)
+    node.status = status_of(0, remaining_s=remaining_s, stewards=stewards)
+    assert ("cannot lengthen" in gossamer("finish", "--in", "7d").err) == is_idle
+    shown = gossamer("status").out
+    assert ("cannot lengthen" in shown, "the run ends in 7d" in shown) == (is_idle, not is_idle)
 
 
 @pytest.mark.parametrize("options", ["--in 6h --cancel", "--in 6h --now", "--now --cancel"])

@@ -6,8 +6,10 @@ import pytest
 import trio
 
 from gossamer.cli.views.status import status_text
+from gossamer.netsim.world.gathering import starting_together
 from gossamer.netsim.world.queries import has_unmerged_steps, head_of, height_of, last_merge_of, voters_of
 from gossamer.netsim.world.trainer import trainer_of
+from gossamer.node.costs import Costs
 from gossamer.node.home.hours import Hours
 from gossamer.node.weights.standby import APART, APART_S, CATCH_UP_S_MAX
 from tests.netsim.checked_world import with_merge
@@ -115,6 +117,20 @@ def test_a_member_that_returns_waits_for_a_keeper_that_is_slow_to_answer():
         await contributes(world, records, ANN)
 
     run(script, LONG, machines=3)
+
+
+def test_a_member_that_stops_knows_that_a_signer_has_its_last_merge():
+    async def script(world):
+        world.machines[BOB].costs = Costs(step_s=20.0)  # It signs the last merge, but adds no step to it.
+        async with starting_together(world):
+            ann, _ = await world.start_all()
+        await until(lambda: height_of(ann) > 2, 600)
+        await trio.sleep(1)
+        await world.leave(ANN)
+        assert len(ann.mode.merge_chain().head_record.record.contributors) == 1
+        assert ann.mode.unshared_work() == ""
+
+    run(script, LONG)
 
 
 def test_a_member_that_reaches_nobody_says_so_once_and_merges_alone_in_the_end():

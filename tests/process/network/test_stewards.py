@@ -39,7 +39,9 @@ async def test_founder_blocks_rolls_back_sets_a_deadline_and_goes_offline(
     listen = [("--listen", f"/ip4/127.0.0.1/tcp/{port}") for port in free_ports(3)]
     async with open_nodes(4) as table:
         public = ("--public", "--bootstrap", table[0].address)
-        with founder.running("--run", str(spec), "--data", str(data), *listen[0], *public):
+        with founder.running(
+            "--run", str(spec), "--data", str(data), *listen[0], *public, "--display-name", "Ada"
+        ):
             await until([founder], lambda statuses: statuses[0].last_merge is not None)
             with trio.fail_after(WAIT_S_MAX):
                 while not all(node.held[PUBLIC_RUNS] for node in table):
@@ -50,6 +52,10 @@ async def test_founder_blocks_rolls_back_sets_a_deadline_and_goes_offline(
             ):
                 await until(nodes, lambda seen: is_merged(stays, seen[0]) and is_merged(blocked, seen[0]))
                 assert founder.peer in (stays.home.logs_folder / "node.log").read_text()
+                invited = json.loads(await output_of(stays, "invite", "--json"))
+                assert invited["join_options"].split() == list(public)
+                preview = await output_of(stays, "swarms", "show", invited["invite"])
+                assert f"Ada ({founder.peer[-8:]}) can end the run" in preview
                 await check_that_only_the_founder_decides(founder, stays)
 
                 assert "is blocked from the run" in await output_of(founder, "peers", "block", blocked.peer)
@@ -82,11 +88,12 @@ async def test_founder_blocks_rolls_back_sets_a_deadline_and_goes_offline(
 
 
 async def check_that_only_the_founder_decides(founder: SingleNode, volunteer: SingleNode) -> None:
-    assert re.search(rf"stewards +{founder.peer[-8:]}", await output_of(volunteer, "status"))
+    assert re.search(rf"stewards +Ada \({founder.peer[-8:]}\)", await output_of(volunteer, "status"))
     for command in (["finish"], ["merge", "rollback", "1"], ["peers", "block", founder.peer]):
         refused = await attempt(volunteer, *command)
         assert refused.returncode == 1
         assert "only a steward" in refused.stderr
+        assert f"Ada ({founder.peer[-8:]})" in refused.stderr
         assert "gossamer stop" in refused.stderr
 
 

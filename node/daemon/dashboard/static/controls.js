@@ -39,7 +39,7 @@ async function showInvite() {
   const notes = [`Valid until ${new Date(1000 * answer.expires_unix_s).toLocaleString()}.`, AUDIENCES[answer.audience]];
   if (answer.secret) notes.push("It admits whoever has it, so send it over a private channel.");
   if (answer.audience !== "anyone") notes.push(`To reach more people, follow the advice of: ${commands.invite}`);
-  find("#invite .command").textContent = `gossamer join "${answer.invite}"`;
+  find("#invite .command").textContent = `gossamer join "${answer.invite}"${answer.join_options ?? ""}`;
   setWithCommands(find("#invite .note"), notes.join(" "));
   find("#copy").textContent = "Copy";
   find("#invite").showModal();

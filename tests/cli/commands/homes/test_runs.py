@@ -20,6 +20,7 @@ from gossamer.node.history.run_history import HISTORY_FILE, RunHistory
 from gossamer.node.home.config import NodeConfig
 from gossamer.node.home.disk import LocalDisk
 from gossamer.node.home.folder import SPEC_FILE
+from gossamer.node.runs.stored_run import StoredRun
 from gossamer.node.state.checkpoints import Checkpoints
 from gossamer.node.state.persistent_state import STATE_FILE, NodeState
 from gossamer.node.status import EMPTY_STATUS
@@ -57,6 +58,13 @@ def test_runs_are_listed_with_the_default_first(gossamer):
     assert "GPT" in second
     assert "120 of 400 1.2000" in second
     assert all(run["bytes"] > 5000 for run in json.loads(gossamer("runs", "--json").out)["runs"])
+
+
+def test_the_listed_step_is_the_runs_and_not_this_members(gossamer, monkeypatch):
+    monkeypatch.setattr(StoredRun, "_fraction_at", lambda *_: 0.6)
+    assert "240 of 400" in gossamer("runs").out
+    notes = json.loads(gossamer("runs", "--json").out)["runs"][1]
+    assert (notes["step"], notes["run_step"]) == (120, 240)
 
 
 def test_a_run_that_ended_before_this_nodes_last_step_is_listed_as_finished(gossamer, home):

@@ -42,6 +42,7 @@ from gossamer.node.daemon.node_start import NodeStart
 from gossamer.node.home.config import NodeConfig
 from gossamer.node.home.folder import SPEC_FILE, Home
 from gossamer.p2p.identity.advert import AdvertClaim, sign_advert
+from gossamer.p2p.identity.invite import Invite
 from gossamer.p2p.identity.keys import Identity
 from gossamer.p2p.libp2p.transport import open_libp2p
 from gossamer.p2p.streams.rpc import serve_calls
@@ -236,6 +237,12 @@ def test_joining_on_a_terminal_asks_first(
     result = gossamer("join", "helpers")
     assert "7 online" in result.err
     assert (result.code == ExitCode.OK, len(ran), home.identity_file.exists()) == (joins, joins, joins)
+
+
+def test_the_invite_of_an_open_swarm_asks_too(gossamer, member, ran, monkeypatch):
+    type_in(monkeypatch, "n\n")
+    result = gossamer("join", Invite(run=run_id(SPEC), addresses=(member.address,)).format())
+    assert ("7 online" in result.err, "kind of device" in result.err, ran) == (True, True, [])
 
 
 def test_joining_does_not_ask_in_scripts_with_yes_or_again(
