@@ -18,8 +18,8 @@ RUN case "$ACCELERATOR" in \
     esac \
     && pip install -c constraints.txt "$(grep -om1 '^torch==[0-9.]*' constraints.txt)"
 
-# The compiler is for the merge kernels and miniupnpc.
-RUN apt-get update && apt-get install -y --no-install-recommends gcc libc6-dev make
+# The compiler is for the merge kernels.
+RUN apt-get update && apt-get install -y --no-install-recommends gcc libc6-dev
 COPY pyproject.toml README.md LICENSE ./
 COPY scripts/requirements.py scripts/build_backend.py scripts/kernel_build.py scripts/
 RUN python scripts/requirements.py huggingface > requirements.txt \

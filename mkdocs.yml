@@ -38,6 +38,7 @@ nav:
   - Home: index.md
   - Start:
       - Installation: INSTALL.md
+      - For volunteers: VOLUNTEERS.md
       - Tutorial: TUTORIAL.md
       - Concepts: CONCEPTS.md
       - Status: STATUS.md

@@ -41,6 +41,8 @@ from gossamer.cli.commands.unprotect import unprotect
 from gossamer.cli.common import CommandContext, command, store_global_options
 from gossamer.cli.exit_codes import ExitCode, exit_code_of
 from gossamer.cli.service.commands import service_app
+from gossamer.cli.service.update import update
+from gossamer.cli.service.volunteer import volunteer
 from gossamer.cli.sim.commands import sim_app
 from gossamer.cli.sim.compare import compare
 from gossamer.cli.testnet.commands import testnet_app
@@ -57,6 +59,7 @@ _PANELS: dict[str, dict[str, Any]] = {
     "Fine-tune or train a model": {
         "run": node.run,
         "join": node.join,
+        "volunteer": volunteer,
         "invite": invite.invite,
         "data": data.data_app,
         "train": train.train_app,
@@ -89,6 +92,7 @@ _PANELS: dict[str, dict[str, Any]] = {
         "service": service_app,
         "config": home.config_app,
         "keys": home.keys_app,
+        "update": update,
         "version": home.version,
     },
 }

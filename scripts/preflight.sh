@@ -19,13 +19,5 @@ if ! "$python" -c 'import sys; sys.exit(sys.version_info < (3, 14))'; then
     refuse "$python is Python $version; gossamer needs 3.14 or newer" "$another" "$from_uv"
 fi
 
-missing=()
-"$python" -c 'import ensurepip, venv' 2>/dev/null || missing+=("python$version-venv")
-# miniupnpc has to be compiled.
-include=$("$python" -c 'import sysconfig; print(sysconfig.get_path("include"))')
-[ -f "$include/Python.h" ] || missing+=("python$version-dev")
-command -v "${CC:-cc}" >/dev/null || missing+=(build-essential)
-if [ ${#missing[@]} -gt 0 ]; then
-    refuse "installing gossamer for Python $version needs these missing packages: ${missing[*]}" "$another" \
-        "sudo apt-get install ${missing[*]}"
-fi
+"$python" -c 'import ensurepip, venv' 2>/dev/null ||
+    refuse "$python cannot create virtual environments" "$another" "sudo apt-get install python$version-venv"

@@ -7,8 +7,7 @@ cannot leave out a requirement, so install the dependencies first, and then libp
     pip install -r requirements.txt
     pip install --no-deps libp2p==0.8.1 .
 
-In a checkout, uv reads the exceptions from pyproject.toml, so ``uv pip install .`` is enough. Elsewhere they go
-on the command line (docs/INSTALL.md).
+In a checkout, uv reads the exceptions from pyproject.toml, so ``uv pip install .`` is enough.
 """
 
 import sys
@@ -23,8 +22,6 @@ LIBP2P_REQUIREMENTS = (
     "cbor2",
     "grpcio>=1.41",
     "httpx>=0.25",
-    "lru-dict>=1.1.6",
-    "miniupnpc<3; sys_platform != 'win32'",
     "multiaddr>=0.2",
     "mypy-protobuf>=3",
     "noiseprotocol>=0.3",
@@ -44,7 +41,7 @@ LIBP2P_REQUIREMENTS = (
     "types-requests",
     "zeroconf<0.151",
 )
-"""The requirements of libp2p 0.8.1, without the unused ones that do not build."""
+"""The requirements of libp2p 0.8.1, without the excluded ones."""
 
 
 def requirements(extras: list[str]) -> Iterator[str]:

@@ -2,6 +2,7 @@
 
 import ast
 import importlib.metadata
+import re
 import shlex
 import subprocess
 import sys
@@ -11,12 +12,13 @@ from packaging.requirements import Requirement
 from packaging.utils import canonicalize_name
 from packaging.version import Version
 
+from gossamer.p2p.libp2p.unused_packages import EXCLUDED
 from gossamer.training.models.definition.extras import BITSANDBYTES, INSTALL, TORCH
+from scripts.kernel_build import ZIG
 from tests.sources import PYPROJECT, ROOT, source_files
 
 PROJECT = PYPROJECT["project"]
 EXTRAS = PROJECT["optional-dependencies"]
-EXCLUDED = PYPROJECT["tool"]["uv"]["exclude-dependencies"]
 
 
 def parse_requirements(*lists: list[str]) -> dict[str, Requirement]:
@@ -42,7 +44,6 @@ def script_requirements(*extras: str) -> dict[str, list[Requirement]]:
         ("typer", "0.18.0"),
         ("protobuf", "6.32.0"),
         ("cbor2", "6.0.1"),
-        ("miniupnpc", "2.3.0"),
         ("msgspec", "0.20.0"),  # replace() runs no checks
         ("transformers", "5.1.0"),
         ("peft", "0.21.3"),  # warns for every model
@@ -125,25 +126,23 @@ def test_script_expands_nested_extras() -> None:
     assert not {"gossamer", "libp2p"} & dev
 
 
-def test_the_documented_install_line_matches_the_project() -> None:
-    pages = [ROOT / "README.md", ROOT / "docs" / "INSTALL.md"]
-    (line,) = {line for page in pages for line in page.read_text().splitlines() if line.startswith("printf ")}
-    words = shlex.split(line)
-    assert words[1].split(r"\n") == EXCLUDED
-    assert words[words.index("--python") + 1] == (ROOT / ".python-version").read_text().strip()
-    assert f">={words[words.index('--python') + 1]}" == PROJECT["requires-python"]
-    assert Requirement(words[-1].replace("URL", "https://example.org/x")).extras == {"huggingface"}
+def test_uv_leaves_out_the_same_packages_in_a_checkout() -> None:
+    assert PYPROJECT["tool"]["uv"]["exclude-dependencies"] == EXCLUDED
 
 
-def test_the_powershell_command_differs_only_in_the_excluded_packages_and_triton() -> None:
-    lines = (ROOT / "docs" / "INSTALL.md").read_text("utf-8").splitlines()
-    (posix,) = (line.partition(" | ")[2] for line in lines if line.startswith("printf "))
-    windows = posix.replace("[huggingface]", "[huggingface,triton]")
-    assert f"'coincurve', 'miniupnpc' | {windows}" in lines
+@pytest.mark.parametrize("page", ["README.md", "docs/INSTALL.md"])
+def test_the_documented_scripts_exist_and_install_the_tested_python(page: str) -> None:
+    python = (ROOT / ".python-version").read_text().strip()
+    assert f">={python}" == PROJECT["requires-python"]
+    scripts = re.findall(r"URL/raw/main/([\w/.]+)", (ROOT / page).read_text("utf-8"))
+    assert scripts
+    for script in scripts:
+        assert re.findall(r"\b3\.\d+", (ROOT / script).read_text()) == [python]
 
 
 def test_triton_for_windows_comes_with_one_version_of_torch() -> None:
     extra = parse_requirements(EXTRAS["triton"])
+    assert str(extra["ziglang"].specifier) == str(Requirement(ZIG).specifier)
     (torch,) = extra["torch"].specifier.filter(f"2.{minor}" for minor in range(99))
     (triton,) = extra["triton-windows"].specifier.filter(f"3.{minor}" for minor in range(99))
     assert (torch, triton) == ("2.14", "3.8")  # As in the requirements of torch's wheel for Linux.

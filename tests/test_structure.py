@@ -10,7 +10,17 @@ import networkx as nx
 import pytest
 
 ROOT = Path(__file__).parents[1]
-PACKAGES = ("cli", "netsim", "node", "gossip", "training", "p2p", "gossamer/common", "gossamer/loop")
+PACKAGES = (
+    "cli",
+    "netsim",
+    "node",
+    "gossip",
+    "training",
+    "p2p",
+    "gossamer/common",
+    "gossamer/installer",
+    "gossamer/loop",
+)
 FOLDER_MODULES_MAX = 28
 
 

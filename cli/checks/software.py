@@ -101,7 +101,7 @@ def _requirements() -> Iterator[tuple[str, Requirement, str | None]]:
             marker = requirement.marker
             if marker is not None and not any(marker.evaluate({"extra": e}) for e in extras | {""}):
                 continue
-            if name == "libp2p" and requirement.name in unused_packages.MODULES:
+            if name == "libp2p" and requirement.name in unused_packages.EXCLUDED:
                 continue
             version = installed_version(requirement.name)
             yield name, requirement, version

@@ -251,7 +251,17 @@ def _await_end(common: CommandContext) -> None:
         )
 
 
-def _hand_over(common: CommandContext) -> None:
+def stop_node(common: CommandContext) -> None:
+    """Return once the node has saved its steps and exited. Raises GossamerError."""
+    from gossamer.node.daemon.control.socket import Stop
+
+    common.request("stop", Stop())
+    _await_saving(common)
+    _await_end(common)
+
+
+def hand_over_node(common: CommandContext) -> tuple[int, bool]:
+    """Return the exited node's process id, and whether no merge was interrupted. Raises GossamerError."""
     from gossamer.node.daemon.control.socket import HandOver
 
     before = common.request("status", result_type=NodeStatus)
@@ -267,14 +277,15 @@ def _hand_over(common: CommandContext) -> None:
             why="a new node cannot start in this home until it exits",
             fix=[f"kill it: {shell.kill(before.pid)}", "the next node resumes from the last checkpoint"],
         )
-    end = (
-        "no merge was interrupted"
-        if answer["settled"]
-        else "the next node will catch up on the unfinished merge"
-    )
+    return before.pid, answer["settled"]
+
+
+def _hand_over(common: CommandContext) -> None:
+    pid, settled = hand_over_node(common)
+    end = "no merge was interrupted" if settled else "the next node will catch up on the unfinished merge"
     common.print(
-        {"pid": before.pid, "settled": answer["settled"]},
-        f"handed over: process {before.pid} has exited, {end}\n"
+        {"pid": pid, "settled": settled},
+        f"handed over: process {pid} has exited, {end}\n"
         + common.target.adapt("next         resume: gossamer run    (a service restarts automatically)"),
     )
 

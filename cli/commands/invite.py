@@ -1,16 +1,19 @@
 """``gossamer invite``: print an invite and explain who can use it."""
 
+import shlex
 import time
+from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
 
 import msgspec
 import typer
 from rich.markup import escape
 
-from gossamer.cli.common import CommandContext
+from gossamer.cli.common import CommandContext, path_option
 from gossamer.cli.custom_runs import custom_spec
 from gossamer.cli.inputs.durations import parse_duration_s
 from gossamer.cli.inputs.run_ids import RunningRun, check_is_current
+from gossamer.common.errors import GossamerError
 
 if TYPE_CHECKING:
     from gossamer.node.daemon.control.socket import MakeInvite
@@ -40,6 +43,22 @@ def invite(
             help="This node's public address, if you forwarded its port yourself. Announced until the node stops.",
         ),
     ] = None,
+    files: Annotated[
+        Path | None,
+        path_option(
+            "--files",
+            "FOLDER",
+            "Also write a page for volunteers, and for each system a file that installs this version and joins.",
+        ),
+    ] = None,
+    source: Annotated[
+        str | None,
+        typer.Option(
+            "--source",
+            metavar="URL",
+            help="The repository or wheel from which those files install. Defaults to where you got this version.",
+        ),
+    ] = None,
     run: RunningRun = None,
 ) -> None:
     """Print an invite that lets another machine join this swarm.
@@ -55,8 +74,12 @@ def invite(
     from gossamer.p2p.identity.invite import utc_text
 
     check_is_current(common.home, run)
+    if source and not files:
+        raise typer.BadParameter("--source is only for the volunteers' files: add --files FOLDER")
     expires_s = None if expires == "never" else parse_duration_s(expires)
     answer = _poll_invite(common, MakeInvite(peers=peers, expires_s=expires_s, address=address))
+    if files:
+        answer["files"] = _write_files(common, files, source, answer)
     common.print(answer, escape(answer["invite"]))
     expires_unix_s = answer["expires_unix_s"]
     common.err().print("expires  " + ("never" if expires_unix_s is None else utc_text(expires_unix_s)))
@@ -72,7 +95,10 @@ def invite(
         )
     if answer["secret"]:
         common.hint("secret   anyone who reads it can join, for as long as it is valid")
-    if is_custom:
+    if files:
+        common.hint(f"wrote    {', '.join(answer['files'])}")
+        common.hint("next     send each volunteer the page, and the file for their system")
+    elif is_custom:
         channel = " over a private channel" if answer["secret"] else ""
         common.hint(
             f'use      send it{channel}, with your program; there: gossamer.Swarm("INVITE", model, optimizer)'
@@ -81,6 +107,36 @@ def invite(
         common.hint("next     send it over a private channel; there: gossamer join -    and paste it")
     elif options := answer.get("join_options"):
         common.hint(f"next     announce it; there: gossamer join 'INVITE'{options}")
+
+
+def _write_files(
+    common: CommandContext, folder: Path, source: str | None, answer: dict[str, Any]
+) -> list[str]:
+    """Return the paths. Raises GossamerError."""
+    from gossamer.installer.sources import own_source, source_for_others
+    from gossamer.installer.volunteer_files import Invitation
+    from gossamer.node.runs.past_runs import past_run
+    from gossamer.node.version import VERSION
+    from gossamer.p2p.identity.invite import utc_text
+    from gossamer.training.spec.sections import StdlibDataSpec
+
+    past = past_run(common.home, common.home.remembered_run())
+    if past is None or not (past.spec.shared_data or isinstance(past.spec.data, StdlibDataSpec)):
+        raise GossamerError(
+            "one file is not enough to join this run",
+            why="each member must bring its own data or program",
+            fix=["send the invite itself: gossamer invite", "or start a run with --share-data"],
+        )
+    invitation = Invitation(
+        name=past.spec.name,
+        invite=answer["invite"],
+        is_secret=answer["secret"],
+        options=shlex.split(answer.get("join_options", "")),
+        expires=answer["expires_unix_s"] and utc_text(answer["expires_unix_s"]),
+        source=source_for_others(own_source(), source, VERSION),
+        release=VERSION,
+    )
+    return [str(file) for file in invitation.write(folder)]
 
 
 def _poll_invite(common: CommandContext, request: MakeInvite) -> dict[str, Any]:

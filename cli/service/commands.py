@@ -33,6 +33,7 @@ from gossamer.cli.service.home import (
     token_advice,
     user_name,
 )
+from gossamer.cli.service.running import lasting_command
 from gossamer.cli.service.unit import BOOTSTRAP_ONLY, MARK, NVIDIA_MODPROBE, Unit
 from gossamer.common.system import shell
 from gossamer.common.system.access import is_root
@@ -235,6 +236,18 @@ def uninstall(common: CommandContext, system: System = False, name: Name = None)
     common.print({"removed": str(service.file)}, escape(f"stopped and removed  {service.file}"))
 
 
+def is_available() -> bool:
+    """Return whether this user can have a service here."""
+    if sys.platform in ("win32", "darwin"):
+        return True
+    try:
+        _systemd_version()
+        _service(None, system=False).run("show-environment")
+    except ServiceError:
+        return False
+    return True
+
+
 def _service(name: str | None, system: bool) -> _Service:
     if system and sys.platform in ("win32", "darwin"):
         raise typer.BadParameter("--system needs systemd; here, the node starts when you sign in")
@@ -264,7 +277,7 @@ def _systemd_version() -> int:
 
 
 def _command(home: Path | None) -> list[str]:
-    return [sys.executable, "-P", "-m", "gossamer", "run", *([] if home is None else ["--home", str(home)])]
+    return [*lasting_command(), "run", *([] if home is None else ["--home", str(home)])]
 
 
 def _is_home_named(common: CommandContext) -> bool:

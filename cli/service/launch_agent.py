@@ -9,8 +9,8 @@ from pathlib import Path
 from xml.parsers.expat import ExpatError
 
 from gossamer.cli.service.home import ServiceError, hub_environment
+from gossamer.cli.service.running import lasting_command
 from gossamer.cli.service.unit import MARK
-from gossamer.common.processes import module_command
 from gossamer.common.system import shell
 from gossamer.node.daemon.process.signals import STOP_S_MAX
 from gossamer.node.home.folder import Home
@@ -33,7 +33,7 @@ class LaunchAgent:
         agent = {
             "Label": self._label,
             "Comment": MARK,
-            "ProgramArguments": [*module_command("gossamer"), *arguments],
+            "ProgramArguments": [*lasting_command(), *arguments],
             "WorkingDirectory": str(home.data_folder),
             "EnvironmentVariables": hub_environment(),
             "StandardErrorPath": str(home.logs_folder / LOG),

@@ -8,7 +8,8 @@ import time
 from collections.abc import Callable
 
 from gossamer.cli.exit_codes import ExitCode
-from gossamer.common.processes import module_command, module_environment
+from gossamer.cli.service.running import RESTARTER_VARIABLE, lasting_command
+from gossamer.common.processes import module_environment
 
 PAUSE_S_MIN, PAUSE_S_MAX = 5.0, 300.0
 FINAL = (ExitCode.OK, ExitCode.USAGE, ExitCode.TAKEN, ExitCode.INTERRUPTED)
@@ -32,13 +33,14 @@ def keep_running(run: Callable[[], int], wait: Callable[[float], bool]) -> int:
 def main() -> int:
     interrupted = threading.Event()
     signal.signal(signal.SIGINT, lambda *_: interrupted.set())  # The node receives Ctrl-C too.
-    command = [*module_command("gossamer"), *sys.argv[1:]]
+    command = [*lasting_command(), *sys.argv[1:]]
+    environment = module_environment() | {RESTARTER_VARIABLE: "1"}
 
     def wait(seconds: float) -> bool:
         # On Windows, a signal handler cannot run during a wait.
         return any(interrupted.wait(1.0) for _ in range(round(seconds)))
 
-    return keep_running(lambda: subprocess.call(command, env=module_environment()), wait)  # noqa: S603
+    return keep_running(lambda: subprocess.call(command, env=environment), wait)  # noqa: S603
 
 
 if __name__ == "__main__":

@@ -17,9 +17,9 @@ from gossamer.cli.service.home import (
     token_advice,
 )
 from gossamer.cli.service.launch_agent import LaunchAgent
+from gossamer.cli.service.running import node_in
 from gossamer.cli.service.unit import BOOTSTRAP_ONLY, Unit
 from gossamer.node.home.folder import Home
-from gossamer.node.status import NodeStatus
 
 
 class Launcher(Protocol):
@@ -81,7 +81,7 @@ def install(common: CommandContext, launcher: Launcher, *, now: bool, bootstrap_
 def status(common: CommandContext, launcher: Launcher, install_command: str) -> bool:
     """Print the state of the service, and return whether its node is running."""
     file = launcher.file
-    node = _node_in(_home_of(launcher)) if file.exists() else None
+    node = node_in(_home_of(launcher)) if file.exists() else None
     state = "" if not file.exists() else "inactive" if node is None else "active"
     result = {
         "unit": file.name,
@@ -139,15 +139,3 @@ def _home_of(launcher: Launcher) -> Home:
             fix="move it away, or choose another name: --name N",
         )
     return Home.locate(folder, os.environ)
-
-
-def _node_in(home: Home) -> NodeStatus | None:
-    import trio
-
-    from gossamer.cli.unresponsive import status_of
-    from gossamer.node.daemon.control.socket import NoDaemon
-
-    try:
-        return trio.run(status_of, home)
-    except NoDaemon:
-        return None

@@ -4,17 +4,15 @@ The node has a minimized window, where its log appears and Ctrl-C stops it.
 """
 
 import subprocess
-import sys
 from collections.abc import Sequence
 from pathlib import Path
 
+from gossamer.cli.service.running import lasting_command
 from gossamer.cli.service.unit import MARK
 from gossamer.common.errors import GossamerError
-from gossamer.common.processes import module_command
 from gossamer.common.system import shortcuts
+from gossamer.installer.installation import RESTARTER
 from gossamer.node.home.folder import Home
-
-RESTARTER = "gossamer.cli.service.restarter"
 
 
 class StartupShortcut:
@@ -25,8 +23,9 @@ class StartupShortcut:
         self.start_advice = f"open {self.file}"
 
     def write(self, arguments: Sequence[str], home: Home) -> None:
-        line = subprocess.list2cmdline([*module_command(RESTARTER)[1:], *arguments])
-        shortcuts.write(self.file, shortcuts.Shortcut(sys.executable, line, home.data_folder, MARK))
+        program, *words = [*lasting_command(RESTARTER), *arguments]
+        line = subprocess.list2cmdline(words)
+        shortcuts.write(self.file, shortcuts.Shortcut(program, line, home.data_folder, MARK))
 
     def home_folder(self) -> Path | None:
         shortcut = shortcuts.read(self.file)

@@ -34,6 +34,8 @@ COMMANDS = (
         "finish",
         "stop",
         "doctor",
+        "update",
+        "volunteer",
         "version",
         "help",
     ),

@@ -435,7 +435,7 @@ class ConnectionManager:
         except CallRefused as refused:
             if refused.code == "wrong-run" and self.transient.admit(peer):
                 return
-            self._last_refusal = refusal_text(peer, refused)
+            self._last_refusal = refusal_text(peer, refused, self._handshake.hello().agent)
             self.awaits_room |= refused.code == "full" and is_outbound and not self.neighbours
             await self._reject(peer, refused.code if refused.code in REFUSALS else "refused", refused.what)
         except MalformedMessage as error:

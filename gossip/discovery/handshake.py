@@ -15,6 +15,7 @@ from gossamer.gossip.discovery.messages import (
     WantPeers,
     WantSpec,
 )
+from gossamer.gossip.discovery.versions import mismatch, mismatch_advice
 from gossamer.gossip.membership.anti_entropy import offer_all
 from gossamer.gossip.membership.messages import Heartbeat, Registers
 from gossamer.gossip.membership.register_table import RegisterTable
@@ -82,9 +83,7 @@ class HelloHandshake:
                 f"one side is in run {self._swarm.run.hex()[:12]}, the other in {hello.run.hex()[:12]}",
             )
         if hello.version != PROTOCOL_VERSION:
-            raise CallRefused(
-                "version", f"one side speaks version {PROTOCOL_VERSION}, the other {hello.version}"
-            )
+            raise CallRefused("version", mismatch(hello, self._agent))
 
     async def ask_for_peers(self, peer: PeerId) -> None:
         """Request heartbeats from ``peer``. They carry signed addresses, and the register table validates them."""
@@ -117,7 +116,7 @@ class HelloHandshake:
                 return Registers(registers=[packed for packed in heartbeats if packed is not None])
 
 
-def refusal_text(peer: PeerId, refused: CallRefused) -> str:
+def refusal_text(peer: PeerId, refused: CallRefused, agent: str) -> str:
     """Describe a refused handshake for a user whose node has no neighbours."""
     match refused.code:
         case "wrong-run":
@@ -126,7 +125,7 @@ def refusal_text(peer: PeerId, refused: CallRefused) -> str:
                 " an invite; there: gossamer invite"
             )
         case "version":
-            return f"{peer} runs another version of Gossamer ({refused.what}): update the older node"
+            return mismatch_advice(peer, refused.what, agent)
         case "full":
             return f"this node is not in the swarm: {refused.what}. It joins when a member leaves"
     return f"{peer} refused us: {refused.what}"

@@ -33,11 +33,11 @@ async def fetch_spec(transport: Transport, peer: PeerId, run: bytes, *, timeout_
     return reply
 
 
-async def send_hello(transport: Transport, peer: PeerId, run: bytes, agent: str, *, limits: Limits) -> None:
+async def send_hello(transport: Transport, peer: PeerId, run: bytes, agent: str, *, limits: Limits) -> Hello:
     """Send a hello so that ``peer`` keeps the connection open. Raises TransportError or MalformedMessage."""
     addresses = list(transport.local.addresses)[: limits.addresses_per_peer_max]
     hello = Hello(run=run, version=PROTOCOL_VERSION, agent=agent, addresses=addresses)
-    await call(transport, peer, HELLO_PROTOCOL, hello, Hello, timeout_s=limits.call_timeout_s)
+    return await call(transport, peer, HELLO_PROTOCOL, hello, Hello, timeout_s=limits.call_timeout_s)
 
 
 async def members_known_to(transport: Transport, peer: PeerId, *, limits: Limits) -> list[PeerInfo]:

@@ -35,7 +35,7 @@ from gossamer.node.daemon.monitoring.metrics_server import listen_for_metrics
 from gossamer.node.daemon.network.chosen_ports import ChosenPorts
 from gossamer.node.daemon.network.lan import LanSearch
 from gossamer.node.daemon.network.port_control import NatPmpRouter, PcpRouter
-from gossamer.node.daemon.network.port_mapping import PortMapping, UpnpRouter, worth_mapping
+from gossamer.node.daemon.network.port_mapping import PortMapping, worth_mapping
 from gossamer.node.daemon.node_start import NodeStart
 from gossamer.node.daemon.startup import Startup
 from gossamer.node.data_text import data_text, shared_text
@@ -52,7 +52,7 @@ from gossamer.p2p.libp2p.relay_listening import parse_relay
 from gossamer.p2p.libp2p.transport import Libp2pTransport, open_libp2p
 from gossamer.p2p.transport import PeerId, PeerInfo
 from gossamer.training.spec.models import describe_model
-from gossamer.training.spec.run_spec import RunSpec, canonical_bytes, check_startable, spec_from_bytes
+from gossamer.training.spec.run_spec import RunSpec, TooOld, canonical_bytes, check_startable, spec_from_bytes
 
 MEMBERS_ASKED_MAX = 16
 
@@ -215,7 +215,12 @@ async def open_daemon_context(
                     dht=config.dht and credential is None,
                     waits_for_seat=start.waits_for_seat,
                 )
-                spec, bootstrap = spec_from_bytes(data), list(dict.fromkeys([*bootstrap, spec_source]))
+                try:
+                    spec = spec_from_bytes(data)
+                except TooOld as error:
+                    error.fixes = [await newcomer.update_to_match(spec_source, AGENT), "then try again"]
+                    raise
+                bootstrap = list(dict.fromkeys([*bootstrap, spec_source]))
             if config.lan and found is None:
                 found = _start_lan_search(services, run, transport, startup.swarm_key)
             # Until now only addresses that the user gave, or that lead to the run they named, were dialled.
@@ -349,6 +354,8 @@ def _port_mapping(
     socket = worth_mapping(transport.listening, transport.local.addresses)
     if socket is None:
         return None
+    from gossamer.node.daemon.network.upnp import UpnpRouter  # Its libraries are slow to import.
+
     host, port = socket
     routers = UpnpRouter(host), PcpRouter(host, secret=identity.sign("pcp-nonce", b"")), NatPmpRouter(host)
     return PortMapping(routers, port, LocalDisk(home.state_folder))

@@ -27,9 +27,10 @@ from gossamer.gossip.address_ranges import scope_of, widest_scope
 from gossamer.gossip.discovery.dht.client import DhtClient
 from gossamer.gossip.discovery.dht.routing_table import run_key
 from gossamer.gossip.discovery.dht.service import HINTS_MAX
-from gossamer.gossip.discovery.join_queries import fetch_spec
+from gossamer.gossip.discovery.join_queries import fetch_spec, send_hello
 from gossamer.gossip.discovery.messages import ProviderRecord
 from gossamer.gossip.discovery.transient_connections import TransientConnections
+from gossamer.gossip.discovery.versions import update_command
 from gossamer.gossip.presence.messages import DOWNLOADING, LOADING
 from gossamer.gossip.presence.poller import ask_presence
 from gossamer.gossip.reputation import PeerReputation
@@ -156,6 +157,17 @@ class SpecFetcher:
                 self._failures.clear()
                 self._other_run_peers.clear()
                 await self._ask_all(list(dict.fromkeys([*infos, *self._refused_by])), None, dht)
+
+    async def update_to_match(self, address: str, agent: str) -> str:
+        """Return the command that installs the version of the member at ``address``, or else the newest."""
+        (member,) = parse_bootstrap([address], self._limits)
+        try:
+            theirs = (
+                await send_hello(self._transport, member.peer, self._run, agent, limits=self._limits)
+            ).agent
+        except GossamerError as error:  # A refusal names the version too.
+            theirs = error.what
+        return update_command(theirs, agent)
 
     async def _ask_all(
         self, infos: Sequence[PeerInfo], lan_peers: trio.MemoryReceiveChannel[PeerInfo] | None, dht: bool

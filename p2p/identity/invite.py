@@ -201,7 +201,10 @@ def _version_error(line: str) -> InviteError | None:
     return InviteError(
         f"the invite is for protocol version {version[:9]}, this program speaks version {VERSION}",
         why="nodes of different versions do not understand each other",
-        fix="install the version that made it; there: gossamer version",
+        fix=[
+            "ask which version made it; there: gossamer version",
+            "and install that: gossamer update --to VERSION",
+        ],
     )
 
 

@@ -1,8 +1,7 @@
-"""Stands in for packages that py-libp2p imports, and that cannot be installed.
+"""The packages that py-libp2p requires, that have no wheels for our Pythons, and that Gossamer does not use.
 
-coincurve does not build on Python 3.14, and the pinned fastecdsa has no wheel. They serve only secp256k1 and ECDSA
-keys, which ``foreign_keys`` verifies without them. miniupnpc does not build on Windows, and py-libp2p's port mapping is
-never used.
+coincurve and fastecdsa serve only secp256k1 and ECDSA keys, which ``foreign_keys`` verifies without them; py-libp2p
+0.8.3 has dropped both. miniupnpc serves its port mapping, and lru-dict is never imported.
 """
 
 import sys
@@ -14,15 +13,18 @@ from typing import NoReturn
 MODULES = {
     "coincurve": ["coincurve"],
     "fastecdsa": ["fastecdsa", "fastecdsa.encoding", "fastecdsa.encoding.sec1"],
+    "lru-dict": [],
     "miniupnpc": ["miniupnpc"],
 }
 """The modules that py-libp2p imports from each package."""
+EXCLUDED = list(MODULES)
+"""Every installation leaves these out."""
 
 
 def stand_in() -> None:
     """Call this before importing libp2p. A package that is installed stays as it is."""
     for package, modules in MODULES.items():
-        if find_spec(package) is None:
+        if modules and find_spec(package) is None:
             sys.modules.update({name: _Missing(name) for name in modules})
 
 

@@ -35,12 +35,16 @@ socket.socket().connect((sys.argv[1], 4100))
 print(time.perf_counter() - began)
 """
 MAP_PORT = """
-import miniupnpc
-router = miniupnpc.UPnP()
-router.discover()
-router.selectigd()
-router.addportmapping(4100, "TCP", router.lanaddr, 4100, "test", "", 60)
-print(router.externalipaddress())
+import trio
+from gossamer.node.daemon.network.upnp import UpnpRouter
+async def main():
+    router = UpnpRouter("0.0.0.0")
+    await router.discover()
+    assert (await router.add(4100, 4100, 60)).lease_s == 60
+    assert await router.forwards_to(4100) == (router.host, 4100)
+    assert await router.forwards_to(4101) is None
+    print(await router.external_address())
+trio.run(main)
 """
 
 

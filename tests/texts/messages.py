@@ -7,7 +7,17 @@ from pathlib import Path
 from typing import Literal
 
 ROOT = Path(__file__).resolve().parents[2]
-PACKAGES = ("cli", "node", "training", "gossip", "p2p", "netsim", "gossamer/common", "gossamer/loop")
+PACKAGES = (
+    "cli",
+    "node",
+    "training",
+    "gossip",
+    "p2p",
+    "netsim",
+    "gossamer/common",
+    "gossamer/installer",
+    "gossamer/loop",
+)
 
 
 Role = Literal["fix", "explanation", "other"]

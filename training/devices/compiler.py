@@ -15,9 +15,7 @@ import torch
 
 CAPABILITY_MIN = (7, 0)
 """PyTorch does not use Triton on older NVIDIA cards."""
-
-FP_FUSION = "TRITON_DEFAULT_FP_FUSION", "1"
-"""This is the default, but Triton 3.9 warns if the variable is unset."""
+ZIG_CC = Path(sys.executable).with_name("gossamer-cc")
 
 
 class CompilerObstacle(msgspec.Struct, frozen=True):
@@ -25,6 +23,23 @@ class CompilerObstacle(msgspec.Struct, frozen=True):
     fix: str = ""
     """Empty if nothing can be done."""
     what: str = "this GPU cannot use torch.compile, which speeds up long runs"
+
+
+def prepare_triton() -> None:
+    """Call this before Triton compiles anything."""
+    os.environ.setdefault(
+        "TRITON_DEFAULT_FP_FUSION", "1"
+    )  # The default, but Triton 3.9 warns if it is unset.
+    if sys.platform == "linux" and not _has_system_compiler() and _has_zig():
+        os.environ["CC"] = str(ZIG_CC)
+
+
+def _has_system_compiler() -> bool:
+    return bool(os.environ.get("CC") or shutil.which("gcc") or shutil.which("clang"))
+
+
+def _has_zig() -> bool:
+    return ZIG_CC.exists() and importlib.util.find_spec("ziglang") is not None
 
 
 def compiler_obstacle(device: torch.device) -> CompilerObstacle | None:
@@ -47,7 +62,7 @@ def missing_tool(platform: str) -> CompilerObstacle | None:
         return CompilerObstacle("Triton is not installed", fix)
     if is_windows:  # triton-windows includes a C compiler.
         return None
-    if not (os.environ.get("CC") or shutil.which("gcc") or shutil.which("clang")):
+    if not (_has_system_compiler() or _has_zig()):
         return CompilerObstacle(
             "Triton needs a C compiler", "install gcc, for example: sudo apt-get install build-essential"
         )

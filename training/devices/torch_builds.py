@@ -1,7 +1,7 @@
 """Finds this machine's GPUs without torch, and chooses the build of torch that can run on them.
 
-``make install`` runs this file before anything is installed, so it imports only the standard library. It prints the
-arguments for ``pip install``.
+``make install`` and the install scripts use this file before anything is installed, so it imports only the standard
+library. As a program, it prints the arguments for ``pip install``.
 """
 
 import contextlib
@@ -95,6 +95,13 @@ def pip_arguments(build: str) -> str:
     """Return the arguments for ``pip install``. The version includes the build, so pip replaces any other build."""
     version = TORCH if _is_on_pypi(build) else OLDER_TORCH
     return f"torch=={version}+{build} --index-url https://download.pytorch.org/whl/{build}"
+
+
+def uv_arguments(build: str | None) -> list[str]:
+    """Return the requirement for ``uv pip install``, followed by any options. None stands for no usable GPU."""
+    if build is None:  # Only on Linux does the build on PyPI need CUDA's libraries.
+        return [f"torch=={TORCH}", *(["--torch-backend", "cpu"] if sys.platform == "linux" else [])]
+    return [f"torch=={TORCH}"] if _is_on_pypi(build) else [f"torch=={OLDER_TORCH}", "--torch-backend", build]
 
 
 def _is_on_pypi(build: str) -> bool:

@@ -8,6 +8,7 @@ from dataclasses import dataclass, replace
 
 import torch
 
+from gossamer.installer.installation import repair_command
 from gossamer.training.devices.torch_builds import (
     BLACKWELL,
     DRIVER_MIN,
@@ -99,7 +100,7 @@ def _diagnose_driver(gpu: Gpu) -> tuple[str, str]:
     if gpu.capability is None and (gpu.driver or 0) >= needed:
         return "its driver reports no compute capability", "check the driver: nvidia-smi"
     build = build_for(replace(gpu, driver=DRIVER_MIN[13]))
-    then = f"pip install {pip_arguments(build)}" if build else "gossamer doctor"
+    then = _install(build) if build else "gossamer doctor"
     return (
         f"its driver is version {gpu.driver}, and torch needs {needed} or newer for this card",
         f"install driver {DRIVER_MIN[13]} or newer {_INSTALL_DRIVER}, reboot, then: {then}",
@@ -109,7 +110,7 @@ def _diagnose_driver(gpu: Gpu) -> tuple[str, str]:
 def _diagnose_build(gpu: Gpu, build: str, installed: InstalledTorch) -> tuple[str, str]:
     assert gpu.driver is not None
     assert gpu.capability is not None
-    name, install = f"torch {installed.version}", f"pip install {pip_arguments(build)}"
+    name, install = f"torch {installed.version}", _install(build)
     if installed.cuda is None:
         return f"{name} was built without CUDA", install
     if gpu.driver < (needed := DRIVER_MIN.get(installed.cuda, max(DRIVER_MIN.values()))):
@@ -129,7 +130,7 @@ def _diagnose_amd(gpu: Gpu, installed: InstalledTorch) -> tuple[str, str]:
         return "the amdgpu driver does not offer it for computing", ""
     if build_for(gpu) is None:
         return f"torch's ROCm build has no kernels for {gpu.architecture}", ""
-    install = f"pip install {pip_arguments(ROCM)}"
+    install = _install(ROCM)
     if not installed.rocm:
         return f"torch {installed.version} was built without ROCm", install
     if installed.architectures and gpu.architecture not in installed.architectures:
@@ -138,6 +139,10 @@ def _diagnose_amd(gpu: Gpu, installed: InstalledTorch) -> tuple[str, str]:
         "ROCm cannot open it, or another GPU comes first",
         "sudo usermod -aG render,video $USER    and log in again; or select it with HIP_VISIBLE_DEVICES",
     )
+
+
+def _install(build: str) -> str:
+    return repair_command() or f"pip install {pip_arguments(build)}"
 
 
 def _supports(architectures: Sequence[str], capability: tuple[int, int]) -> bool:

@@ -5,7 +5,6 @@ a layer is one graph. Other kernels need the documents' lengths, and stay outsid
 All graphs are compiled before the comparison. A later input that suits none of them is processed eagerly.
 """
 
-import os
 import time
 from collections.abc import Callable, Sequence
 from functools import cache, partial
@@ -15,7 +14,7 @@ import torch
 from torch import Tensor
 
 from gossamer.training.devices import agreement
-from gossamer.training.devices.compiler import FP_FUSION
+from gossamer.training.devices.compiler import prepare_triton
 from gossamer.training.inner.loss import summed_loss
 from gossamer.training.inner.model_changes import ModelChanges
 from gossamer.training.models.formats.frozen_linear import rounds_inputs
@@ -60,7 +59,7 @@ class Compilation:
 
         ``trial`` trains on a micro-batch of every size, and waits for the device.
         """
-        os.environ.setdefault(*FP_FUSION)
+        prepare_triton()
         torch.compiler.reset()  # The graphs of an earlier model would be used unchecked.
         self._changes.compiler = cache(self._switched)
         self._changes.apply()

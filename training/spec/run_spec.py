@@ -532,6 +532,10 @@ class _Versioned(Section, frozen=True):
     spec: dict[str, Any]
 
 
+class TooOld(SpecError):
+    """A later version of Gossamer has written the spec."""
+
+
 class ClosedRun(GossamerError):
     """The run has an earlier recipe, so it can be read but not trained."""
 
@@ -719,10 +723,10 @@ def _later_recipe(what: str, recipe: int) -> SpecError:
 
 
 def _too_old(why: str) -> SpecError:
-    return SpecError(
+    return TooOld(
         "this version of Gossamer is too old for the run",
         why=why,
-        fix="update Gossamer on this machine, and try again",
+        fix="install the newest version, and try again: gossamer update",
     )
 
 

@@ -1,26 +1,19 @@
 """Automatic port forwarding: maps one TCP port on the router, renews the mapping and removes it on shutdown.
 
-UPnP is implemented here, and PCP and NAT-PMP in ``port_control``. The mapped address is announced immediately
+The protocols are in ``upnp`` and ``port_control``. The mapped address is announced immediately
 and withdrawn if neighbours cannot reach it. A router that hangs, lies or disappears causes only bounded
 waits.
 
 Only a mapping that the router granted to this machine is ever removed. The mapping of a killed process
 expires with its lease. Some routers support only permanent mappings, so those are recorded on disk before
 they are created, and the next start removes any leftovers.
-
-The UPnP client blocks, so its calls run in threads, one at a time. miniupnpc follows URLs supplied by devices on
-the local network and does not limit the size of their replies.
 """
 
 import contextlib
 import ipaddress
-import socket
-import sys
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
-from functools import partial
-from typing import Any, Protocol
-from urllib.parse import urlsplit
+from typing import Protocol
 
 import msgspec
 import structlog
@@ -41,19 +34,12 @@ FIRST_RETRY_S = 30.0
 """The first retry interval after losing a mapping, since the router may be rebooting. It doubles each time."""
 PORTS_TRIED_MAX = 4
 """External ports to try, counting up from the listen port. Another machine on the LAN may be using that one."""
-DISCOVER_TIMEOUT_S = 30.0
-CALL_S_MAX = 10.0
 REMOVE_S_MAX = 2.0
 """Short, because the user is waiting for the node to stop."""
-SSDP_ADDRESS = ("239.255.255.250", 1900)
-DESCRIPTION = "gossamer"
-"""The mapping's label in the router's admin pages."""
 
 PERMANENT = 0
 LEFT_OVER_MAX = 8
 """How many permanent mappings are remembered. A laptop may have left one on each network that it visited."""
-REFUSES_LEASES = ("OnlyPermanentLeasesSupported", "Invalid Args")
-"""The errors (725 and 402) of routers that support only permanent mappings."""
 
 
 log = structlog.get_logger()
@@ -288,97 +274,6 @@ def worth_mapping(listening: Sequence[str], own: Sequence[str]) -> tuple[str, in
         if family == "ip4" and not ipaddress.IPv4Address(host).is_loopback:
             return host, int(port)
     return None
-
-
-class UpnpRouter:
-    """A Router that uses the first UPnP gateway device that answers on the network of ``host``."""
-
-    def __init__(self, host: str) -> None:
-        self._interface = None if ipaddress.IPv4Address(host).is_unspecified else host
-        self._upnp: Any = None
-        """The client, once ``discover`` has succeeded."""
-        self._one_at_a_time = trio.CapacityLimiter(1)
-        """An abandoned call holds this until its thread finishes."""
-
-    async def discover(self) -> None:
-        self._upnp = await self._ask(partial(_search, self._interface), DISCOVER_TIMEOUT_S)
-
-    @property
-    def host(self) -> str:
-        return "" if self._upnp is None else str(self._upnp.lanaddr)
-
-    async def add(self, external_port: int, port: int, lease_s: int) -> Grant:
-        wanted = (external_port, "TCP", self.host, port, DESCRIPTION, "", lease_s)
-        try:
-            await self._ask(partial(self._upnp.addportmapping, *wanted), CALL_S_MAX)
-        except RouterError as error:
-            if lease_s != PERMANENT and str(error.__cause__) in REFUSES_LEASES:
-                raise LeaseRefused(str(error)) from error
-            raise
-        return Grant(external_port, lease_s or LEASE_S)
-
-    async def forwards_to(self, external_port: int) -> tuple[str, int] | None:
-        entry = await self._ask(partial(self._upnp.getspecificportmapping, external_port, "TCP"), CALL_S_MAX)
-        if entry is None or entry[2] != DESCRIPTION:
-            return None
-        return str(entry[0]), int(entry[1])
-
-    async def delete(self, external_port: int) -> None:
-        await self._ask(partial(self._upnp.deleteportmapping, external_port, "TCP"), CALL_S_MAX)
-
-    async def external_address(self) -> str:
-        return str(await self._ask(self._upnp.externalipaddress, CALL_S_MAX))
-
-    async def _ask[T](self, call: Callable[[], T], timeout_s: float) -> T:
-        try:
-            with trio.fail_after(timeout_s):
-                # libp2p installs stubs for an older trio, in which this parameter had another name.
-                return await trio.to_thread.run_sync(  # type: ignore[call-arg]
-                    call, abandon_on_cancel=True, limiter=self._one_at_a_time
-                )
-        except trio.TooSlowError:
-            raise RouterError("the router did not answer in time") from None
-        except RouterError:
-            raise
-        except Exception as error:  # miniupnpc raises plain Exception.
-            raise RouterError(f"the router rejected the request: {error}") from error
-
-
-def _search(interface: str | None) -> Any:
-    """Find the gateway. Runs in a worker thread. Raises RouterError."""
-    own_host = _multicast_source(interface)
-    if sys.platform == "win32":
-        from gossamer.common.system.windows_upnp import Gateway
-
-        try:
-            return Gateway(own_host)
-        except OSError as error:
-            raise RouterError("no router answers by UPnP") from error
-    import miniupnpc
-
-    upnp = miniupnpc.UPnP(multicastif=interface)
-    try:
-        upnp.discover()
-        control = upnp.selectigd()
-    except Exception as error:  # miniupnpc raises plain Exception, with unhelpful messages.
-        raise RouterError("no router answers by UPnP") from error
-    host = urlsplit(control).hostname or ""
-    # Any host on the LAN can answer. Mapping requests identify this machine, so they must stay on the LAN.
-    if not is_local(host):
-        raise RouterError(f"the UPnP device is not on the local network: {host!r}")
-    return upnp
-
-
-def _multicast_source(interface: str | None) -> str:
-    """Return this machine's address. Raises RouterError if there is no route, an error that miniupnpc would print."""
-    with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as probe:
-        try:
-            if interface is not None:
-                probe.setsockopt(socket.IPPROTO_IP, socket.IP_MULTICAST_IF, socket.inet_aton(interface))
-            probe.connect(SSDP_ADDRESS)
-        except OSError as error:
-            raise RouterError(f"there is no local network to ask: {error.strerror}") from error
-        return str(probe.getsockname()[0])
 
 
 def is_local(host: str) -> bool:

@@ -212,7 +212,7 @@ async def test_version_mismatch_is_reported(world, autojump_clock):
     newer, ours = IDENTITIES[:2]
 
     async def answer(peer, request):
-        return Hello(run=RUN, version=PROTOCOL_VERSION + 1, agent="gossamer/9", addresses=[])
+        return Hello(run=RUN, version=PROTOCOL_VERSION + 1, agent="gossamer/9.1.0", addresses=[])
 
     async with (
         world.network.open_host(newer.peer) as host,
@@ -220,8 +220,8 @@ async def test_version_mismatch_is_reported(world, autojump_clock):
     ):
         serve_calls(host, HELLO_PROTOCOL, Hello, answer, limits=LIMITS, on_malformed=lambda peer, error: None)
         await trio.sleep(5)
-        assert f"{newer.peer} runs another version" in node.connections.problem
-        assert "update the older" in node.connections.problem
+        assert f"{newer.peer} runs a later version" in node.connections.problem
+        assert "gossamer update --to 9.1.0" in node.connections.problem
 
 
 async def test_banned_peers_are_disconnected_refused_and_forgiven(world, autojump_clock):

@@ -7,12 +7,14 @@ from types import SimpleNamespace
 import pytest
 import trio
 from blake3 import blake3
+from msgspec.structs import replace
 
 from gossamer.cli.views.advice import CommandTarget
 from gossamer.common.background import open_service_nursery
-from gossamer.common.errors import PeerUnreachable
+from gossamer.common.errors import CallRefused, PeerUnreachable
 from gossamer.common.limits import Limits
-from gossamer.gossip.discovery.messages import HELLO_PROTOCOL, SpecBytes, WantSpec
+from gossamer.gossip.discovery.messages import HELLO_PROTOCOL, Hello, SpecBytes, WantSpec
+from gossamer.gossip.discovery.versions import mismatch
 from gossamer.gossip.presence.messages import DOWNLOADING, Presence
 from gossamer.gossip.presence.poller import PresencePoller
 from gossamer.netsim.world.network import HOME_LINK, open_sim_network
@@ -120,6 +122,25 @@ async def join_a_starting_peer(monkeypatch, *, run, loads_s):
         except PeerUnreachable as error:
             return error, events
     return spec, events
+
+
+@pytest.mark.parametrize("refuses", [False, True])
+async def test_a_joiner_that_is_too_old_learns_the_members_version(autojump_clock, refuses):
+    async def answer(peer, request):
+        if refuses:
+            raise CallRefused("version", mismatch(replace(request, version=0), "gossamer/1.2.3"))
+        return replace(request, agent="gossamer/1.2.3")
+
+    async with (
+        open_sim_network(random.Random(0), link=HOME_LINK) as network,
+        network.open_host(IDENTITIES[0].peer) as joiner,
+        network.open_host(IDENTITIES[1].peer) as member,
+    ):
+        serve_calls(member, HELLO_PROTOCOL, Hello, answer, limits=LIMITS, on_malformed=print)
+        await joiner.connect(member.local)
+        fetcher = SpecFetcher(run=RUN, transport=joiner, signer=IDENTITIES[0], limits=LIMITS, wall_time_s=int)
+        command = await fetcher.update_to_match(bootstrap_address(member.local.peer), "gossamer/0.8.0")
+    assert command == "gossamer update --to 1.2.3"
 
 
 async def test_a_joiner_waits_with_progress_while_the_founder_loads(autojump_clock, monkeypatch):

@@ -166,7 +166,14 @@ def test_each_missing_tool_is_named_with_its_remedy(tmp_path, monkeypatch, log_e
     monkeypatch.setattr(compiler.sysconfig, "get_path", lambda *_: tmp_path)
     monkeypatch.setenv("PATH", str(tmp_path))
     monkeypatch.delenv("CC", raising=False)
+    monkeypatch.setattr(compiler, "ZIG_CC", zig := tmp_path / "gossamer-cc")
     assert "gcc" in compiler.missing_tool("linux").fix
+    zig.touch()
+    assert "-dev" in compiler.missing_tool("linux").fix
+    with mock.patch.dict(compiler.os.environ):
+        compiler.prepare_triton()
+        assert compiler.os.environ["CC"] == str(zig)
+    zig.unlink()
     monkeypatch.setenv("CC", "cc")
     assert "-dev" in compiler.missing_tool("linux").fix
     (tmp_path / "Python.h").touch()

@@ -10,7 +10,6 @@ Shape suffixes: N tokens, I inputs, O outputs, P inputs padded to whole blocks.
 """
 
 import functools
-import os
 from contextlib import nullcontext
 from dataclasses import dataclass
 
@@ -19,7 +18,7 @@ from torch import Tensor
 from torch.nn import functional as F
 
 from gossamer.training.devices.capabilities import DeviceCapabilities, gpu_multiplies_integers
-from gossamer.training.devices.compiler import FP_FUSION, compiler_obstacle
+from gossamer.training.devices.compiler import compiler_obstacle, prepare_triton
 from gossamer.training.models.formats.weight_format import Parts, Update, WeightFormat, with_update
 
 BLOCK = 64
@@ -76,7 +75,7 @@ class EightBitFormat(WeightFormat):
 
     @staticmethod
     def require() -> None:
-        os.environ.setdefault(*FP_FUSION)
+        prepare_triton()
 
     @staticmethod
     def suits(machine: DeviceCapabilities) -> bool:

@@ -1,0 +1,1 @@
+"""The install scripts, and what an installation knows about itself."""
