@@ -10,6 +10,7 @@ from blake3 import blake3
 
 from gossamer.common.errors import GossamerError
 from gossamer.common.system.access import create_private_folder
+from gossamer.training.data.files.fingerprints import file_fingerprint
 from gossamer.training.data.files.notes import read_note, write_note
 from gossamer.training.data.files.text_files import find_files
 from gossamer.training.data.loading.location import DataLocation
@@ -17,6 +18,7 @@ from gossamer.training.data.parsing.columns import Columns
 from gossamer.training.data.prepared.conversion import Batch, convert
 from gossamer.training.data.read_report import ReadProgress, ReadReport
 from gossamer.training.data.shards.documents import Source
+from gossamer.training.spec.run_spec import RunSpec
 from gossamer.training.spec.shared_data import SharedDataSpec
 
 FOLDER = ".shared"
@@ -57,6 +59,13 @@ class Originals(msgspec.Struct, frozen=True):
             return blake3(msgspec.msgpack.encode([self, facts])).digest() if files else b""
         return b""
 
+    def file_hashes(self, runs_folder: Path) -> frozenset[bytes]:
+        """Hash each file whole. The result is empty if they are out of reach."""
+        with suppress(GossamerError):
+            files = find_files(self.path, runs_folder.parent, ReadReport())
+            return frozenset(file_fingerprint(file, total=0) for file in files)
+        return frozenset()
+
 
 class ContentHash:
     """Identifies documents, whatever the names and so the order of their files."""
@@ -77,6 +86,10 @@ class Provenance(msgspec.Struct, frozen=True):
     stamp: bytes
     content: bytes
     """The ``ContentHash`` of the documents before they were trimmed, so that checking it needs no model."""
+    files: frozenset[bytes] = frozenset()
+    """The hashes of the files that gave the documents. Version 0.7.0 stored none."""
+    added: frozenset[bytes] = frozenset()
+    """Those of the further files that were there at the time of ``stamp``."""
 
     @classmethod
     def of(cls, runs_folder: Path, shared: SharedDataSpec) -> Provenance | None:
@@ -91,21 +104,35 @@ class Provenance(msgspec.Struct, frozen=True):
 def changed_originals(
     runs_folder: Path, shared: SharedDataSpec, path: Path | None = None, columns: Columns | None = None
 ) -> Path | None:
-    """Return the path of this home's originals of ``shared`` if they now give other records.
+    """Return the path of this home's originals of ``shared`` if they were edited, and not only added to.
 
     ``path`` and ``columns`` are what the user has named for the run. Files that are out of reach have not changed.
     """
     if (known := Provenance.of(runs_folder, shared)) is None:
         return None
     for originals in dict.fromkeys([known.originals.at(path, columns), known.originals.at(None, columns)]):
-        if (stamp := originals.stamp(runs_folder)) == known.stamp:
+        if (stamp := originals.stamp(runs_folder)) == known.stamp and known.files:
             return None
         if stamp:
-            if _content_of(originals, runs_folder) != known.content:
+            files = originals.file_hashes(runs_folder)
+            if stamp == known.stamp or _content_of(originals, runs_folder) == known.content:
+                now = Provenance(originals, stamp, known.content, files)
+            elif known.files and known.files < files and originals.columns == known.originals.columns:
+                now = Provenance(originals, stamp, known.content, known.files, files - known.files)
+            else:
                 return originals.path
-            Provenance(originals, stamp, known.content).store(runs_folder, shared)
+            now.store(runs_folder, shared)
             return None
     return None
+
+
+def unshared_additions(runs_folder: Path, shared: SharedDataSpec, spec: RunSpec) -> Path | None:
+    """Return the originals of ``shared`` if their last check found files that no source of ``spec`` has."""
+    known = Provenance.of(runs_folder, shared)
+    sources = filter(None, (Provenance.of(runs_folder, source) for source, _ in spec.shared_sources))
+    return (
+        known.originals.path if known and known.added.difference(*(each.files for each in sources)) else None
+    )
 
 
 def _content_of(originals: Originals, runs_folder: Path) -> bytes | None:

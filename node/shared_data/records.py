@@ -66,6 +66,7 @@ class RecordWriter:
         """
         log.info(PREPARING, activity=True)
         stamp, content, report = originals.stamp(self.runs_folder), ContentHash(), ReadReport()
+        files = originals.file_hashes(self.runs_folder) if is_own else frozenset()
         with _scratch_folder(self.runs_folder / FOLDER) as folder:
             listing = self._write_files(originals, folder, content, report, expected)
             (folder / LISTING_FILE).write_bytes(data := listing.to_bytes())
@@ -76,7 +77,7 @@ class RecordWriter:
             discard_waiting(self.runs_folder, section)
             replace(folder, waiting_folder(self.runs_folder, section))
         if is_own:
-            Provenance(originals, stamp, content.digest()).store(self.runs_folder, section)
+            Provenance(originals, stamp, content.digest(), files).store(self.runs_folder, section)
         if report.skipped:
             log.info("not shared", left_out=report.skipped, brief=[("not sent", report.skipped)])
         return section

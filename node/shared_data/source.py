@@ -41,7 +41,7 @@ from gossamer.node.shared_data.location import (
     folder_name,
     is_downloaded,
 )
-from gossamer.node.shared_data.provenance import Originals, Provenance, changed_originals
+from gossamer.node.shared_data.provenance import Originals, Provenance, changed_originals, unshared_additions
 from gossamer.node.shared_data.records import (
     LISTING_FILE,
     OtherRecords,
@@ -256,7 +256,7 @@ class DataSource:
         return bool(path) and (self._is_mixed or bool(self._named_path) or not self.providers.has_peers)
 
     def _check_unchanged(self, listing: Listing | None) -> None:
-        """Raise DataError if this home has shared its own files, and they now give other records."""
+        """Raise DataError if this home has shared its own files, and they have been edited."""
         if self.shared.name or self._keeps_copy:
             return
         if listing and listing.has_whole_files:
@@ -267,6 +267,10 @@ class DataSource:
             changed = changed_originals(self._runs_folder, self.shared, self._named_path, columns)
         if changed:
             raise self._changed(changed)
+        if added := unshared_additions(self._runs_folder, self.shared, self.spec):
+            log.warning(
+                f"files were added to {printable_name(added)}, but the run goes on with the records that it has",
+            )
 
     def _changed_whole_files(self, listing: Listing) -> Path | None:
         path = self._own_path if self._is_mixed else self._named_path

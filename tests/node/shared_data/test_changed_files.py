@@ -3,6 +3,7 @@
 import contextlib
 import os
 import shutil
+from types import SimpleNamespace
 
 import pytest
 from msgspec import structs
@@ -14,6 +15,7 @@ from gossamer.node.home.folder import Home
 from gossamer.node.planning.shared_data import with_shared_data
 from gossamer.node.runs.run_options import OPTIONS_FILE, RunOptions
 from gossamer.node.shared_data.listing import ListedFile, Listing, listing_ref
+from gossamer.node.shared_data.provenance import Provenance, unshared_additions
 from gossamer.training.data.documents import DataError
 from gossamer.training.spec.run_spec import run_id
 from tests.node.downloads.members import ONE, network, serving
@@ -82,6 +84,7 @@ HARMLESS = {
     "removed": shutil.rmtree,
     "unplugged": lambda data: (shutil.rmtree(data), data.mkdir()),
     "ignored column edited": lambda data: write(data, {"a.csv": TABLE.replace("example", "other") + SECRET}),
+    "damaged file added": lambda data: write(data, {"c.parquet": "damaged"}),
     "photo added": lambda data: write(data, {"a.png": b"\x89PNG\0\0\0"}),
 }
 
@@ -91,6 +94,40 @@ async def test_the_same_records_or_none_do_not_stop_the_run(autojump_clock, star
     files = (await start(data)).files()
     change(data)
     assert (await start(data)).files() == files
+
+
+async def test_added_files_are_named_and_never_stop_the_run(autojump_clock, start, data, log_entries):
+    files = (await start(data)).files()
+    write(data, {"c.csv": TABLE.replace("box", "key")})
+    moved = data.rename(data.with_name("moved"))
+    for path in (moved, None):
+        log_entries.clear()
+        assert (await start(path)).files() == files
+        (warning,) = (entry for entry in log_entries if entry["log_level"] == "warning")
+        assert f"files were added to {moved}" in warning["event"]
+    write(moved, {"a.csv": TABLE})
+    with pytest.raises(DataError, match="differs from the data"):
+        await start()
+
+
+async def test_files_that_another_source_shares_are_no_additions(autojump_clock, start, data):
+    founder = await start(write(data, {"c.csv": TABLE.replace("box", "key")}))
+    runs, shared = founder.run_folder.parent, founder.spec.shared_data
+    assert unshared_additions(runs, shared, founder.spec) == data
+    known, other = Provenance.of(runs, shared), structs.replace(shared, listing="0" * 64)
+    structs.replace(known, files=known.added).store(runs, other)
+    assert (
+        unshared_additions(runs, shared, SimpleNamespace(shared_sources=[(shared, 0.5), (other, 0.5)]))
+        is None
+    )
+
+
+async def test_a_note_without_hashes_of_files_gets_them_at_the_next_start(autojump_clock, start, data):
+    founder = await start(data)
+    runs, shared = founder.run_folder.parent, founder.spec.shared_data
+    structs.replace(Provenance.of(runs, shared), files=frozenset()).store(runs, shared)
+    await start(data)
+    assert (await start(write(data, {"c.csv": TABLE.replace("box", "key")}))).files() == founder.files()
 
 
 async def test_moved_files_are_followed(autojump_clock, start, data):
