@@ -83,7 +83,7 @@ async def _wait_for_node(home: Home) -> str:
     while True:
         await trio.sleep(NODE_POLL_S)
         try:
-            return str((await ask(home.control_socket, "dashboard"))["control_url"])
+            return str((await ask(home.control_socket, "dashboard")).get("control_url", ""))
         except GossamerError as error:
             if isinstance(error, ControlError) and error.code == GossamerError.__name__:
                 return ""
