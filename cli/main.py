@@ -75,6 +75,7 @@ _PANELS: dict[str, dict[str, Any]] = {
         "status": control.status,
         "top": top.top,
         "dashboard": dashboard.dashboard,
+        "picture": dashboard.picture,
         "peers": moderation.peers_app,
         "start": control.start,
         "pause": pause.pause,

@@ -1,5 +1,7 @@
 """Common graphics cards, and the form in which a node holds large models on each."""
 
+from dataclasses import replace
+
 from benchmarks.memory.models import (
     FOUR_BIT,
     GEMMA_4_E2B,
@@ -9,6 +11,7 @@ from benchmarks.memory.models import (
     spec_of,
     workload_for,
 )
+from gossamer.node.estimates.cards import CARDS
 from gossamer.training.devices.capabilities import DeviceCapabilities
 from gossamer.training.inner.memory.memory_plan import FitError
 from gossamer.training.inner.planner import plan_memory
@@ -17,15 +20,11 @@ from gossamer.training.models.formats.table import label_of
 
 GIB = 1 << 30
 SIZES_GB = (8, 12, 16, 24)
-RESERVED_BYTES = 600 << 20
-"""What the driver and the CUDA context occupy."""
-FREE_RAM_BYTES = 28 * GIB
 FULLY_TUNED = {"SmolLM2-360M": SMOLLM2_360M, "Qwen3-0.6B": MODELS["Qwen3-0.6B"]}
 
 
 def card(size_gb: int) -> DeviceCapabilities:
-    free = size_gb * GIB - RESERVED_BYTES
-    return DeviceCapabilities("cuda", free, fast_bf16=True, fast_integers=True, host_memory=FREE_RAM_BYTES)
+    return replace(CARDS["4090"], size_gb=size_gb).machine
 
 
 def rows() -> list[list[str]]:

@@ -12,7 +12,8 @@ from msgspec.structs import replace
 from benchmarks.memory import cards
 from benchmarks.memory.fake_trace import traced_peak
 from benchmarks.memory.models import workload_for
-from benchmarks.throughput.roofline import RTX_4090, Card, Roofline
+from benchmarks.throughput.roofline import RTX_4090, Roofline
+from gossamer.node.estimates.cards import Card
 from gossamer.node.gpu_report.synthetic import pretraining_spec
 from gossamer.training.inner import muon
 from gossamer.training.inner.planner import plan_memory

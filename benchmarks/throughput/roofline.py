@@ -5,7 +5,6 @@ The rates are assumptions, and caches and the cost of launching kernels are igno
 """
 
 from collections import Counter
-from dataclasses import dataclass, replace
 from typing import Any
 
 import torch
@@ -13,35 +12,15 @@ from torch import Tensor
 from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils._pytree import tree_leaves
 
-from gossamer.training.devices import speed
+from gossamer.node.estimates.cards import BANDWIDTH_SHARE, CARDS, PRODUCT_SHARE, Card
 
-PRODUCT_SHARE, ATTENTION_SHARE, BANDWIDTH_SHARE = 0.9, 0.4, 0.85
-"""The assumed shares of a card's peak rates. Attention gets no credit for skipping the scores of later tokens."""
+ATTENTION_SHARE = 0.4
+"""The assumed share of a card's peak rate. Attention gets no credit for skipping the scores of later tokens."""
 
 WITHOUT_TRAFFIC = ("prim.", "empty", "_unsafe_view", "_local_scalar")
 
 
-@dataclass(frozen=True, slots=True)
-class Card:
-    name: str
-    size_gb: int
-    operations_per_s: float
-    """The peak rate of dense bf16 products with fp32 sums."""
-    bytes_per_s: float
-    fp32_operations_per_s: float
-
-    @property
-    def rates(self) -> speed.Rates:
-        """What the planner would measure. The host and the bus are those of a gaming PC."""
-        operations_per_s, bytes_per_s = (
-            PRODUCT_SHARE * self.operations_per_s,
-            BANDWIDTH_SHARE * self.bytes_per_s,
-        )
-        return replace(speed.RTX_4090, operations_per_s=operations_per_s, memory_bytes_per_s=bytes_per_s)
-
-
-RTX_4090 = Card("RTX 4090", 24, 165e12, 1008e9, 82.6e12)
-RTX_3060 = Card("RTX 3060", 12, 25.5e12, 360e9, 12.7e12)
+RTX_4090, RTX_3060 = CARDS["4090"], CARDS["3060"]
 
 
 class Roofline(TorchDispatchMode):
@@ -69,7 +48,7 @@ def _arithmetic(operator: Any, args: Any, card: Card) -> tuple[str, float]:
         return "products", 2 * left.numel() * right.shape[1] / PRODUCT_SHARE / card.operations_per_s
     if operator.overloadpacket in (aten.bmm, aten.baddbmm, aten.baddbmm_):
         left, right = args[-2:]
-        rate = card.fp32_operations_per_s if left.dtype == torch.float32 else card.operations_per_s
+        rate = card.operations_per_s / (2 if left.dtype == torch.float32 else 1)
         return "products", 2 * left.numel() * right.shape[2] / PRODUCT_SHARE / rate
     if "attention" in str(operator):
         products = 5 if "backward" in str(operator) else 2

@@ -16,8 +16,9 @@ from benchmarks.memory import cards
 from benchmarks.memory.models import MODELS, continued_pretraining_spec, spec_of, workload_for
 from benchmarks.sim.experiments import as_markdown, replace_section
 from benchmarks.throughput.pretraining_estimate import SizedRun
-from benchmarks.throughput.roofline import RTX_3060, RTX_4090, Card
+from benchmarks.throughput.roofline import RTX_3060, RTX_4090
 from gossamer.node.base.footprints import training_footprint
+from gossamer.node.estimates.cards import Card
 from gossamer.node.estimates.member_needs import MemberNeeds
 from gossamer.node.planning.model_sizes import BASE_BYTES_PER_VALUE
 from gossamer.training.devices.capabilities import DeviceCapabilities
@@ -123,7 +124,7 @@ class Estimate:
 
     @property
     def _machine(self) -> DeviceCapabilities:
-        return replace(cards.card(self.limit_gb or self.card.size_gb), rates=self.card.rates)
+        return replace(self.card, size_gb=self.limit_gb or self.card.size_gb).machine
 
     @cached_property
     def _plan(self) -> MemoryPlan:

@@ -1,16 +1,19 @@
-"""``gossamer dashboard``: open the node's web page (``node.daemon.dashboard``), or serve it for a stopped node."""
+"""Commands that show a run outside the terminal: its web page (``node.daemon.dashboard``), and a picture to post."""
 
 import os
 import sys
 import webbrowser
 from collections.abc import Mapping
+from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
 from urllib.parse import urlsplit
 
 import typer
 from rich.markup import escape
 
-from gossamer.cli.common import CommandContext
+from gossamer.cli.common import CommandContext, path_option
+from gossamer.cli.inputs.run_ids import StoredRun, find_run
+from gossamer.common.errors import GossamerError
 from gossamer.node.home.config_file import load_config
 
 if TYPE_CHECKING:
@@ -49,6 +52,36 @@ def dashboard(
         show_page(common, answer["url"], answer.get("control_url"))
         return
     _serve_from_disk(common, run)
+
+
+def picture(
+    common: CommandContext,
+    out: Annotated[Path, path_option("--out", "FILE.png", help="The file to write or replace.")] = Path(
+        "progress.png"
+    ),
+    run: StoredRun = None,
+) -> None:
+    """Write a picture of the run's progress and its contributors that is safe to post.
+
+    It has the run's name, the loss curves, and the members' names and shares. With differential privacy, it has no
+    losses. The node may be running.
+    """
+    import trio
+
+    if out.suffix.lower() != ".png":
+        raise typer.BadParameter(
+            "the picture is a PNG file, so its name must end in .png", param_hint="--out"
+        )
+    past = find_run(common.home, run or common.home.last_run().hex())
+    with common.activity("drawing the picture"), common.home.translate_errors():
+        from gossamer.node.runs.picture import draw_picture
+
+        image = trio.run(draw_picture, common.home, past)
+    try:
+        out.write_bytes(image)
+    except OSError as error:
+        raise GossamerError(f"cannot write {out}: {error.strerror}", fix="choose another --out") from error
+    common.print({"path": str(out)}, escape(f"written  {out}"))
 
 
 def _serve_from_disk(common: CommandContext, run: PastRun) -> None:

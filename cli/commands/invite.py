@@ -17,6 +17,7 @@ from gossamer.common.errors import GossamerError
 
 if TYPE_CHECKING:
     from gossamer.node.daemon.control.socket import MakeInvite
+    from gossamer.training.spec.run_spec import RunSpec
 
 EXPIRES_DEFAULT = "7d"
 POLL_S, POLLS_MAX = 0.5, 60
@@ -66,12 +67,8 @@ def invite(
     On the other machine, pass it to `gossamer join`, or to `gossamer.Swarm` if the members' own programs train the
     run. The invite of a private swarm admits anyone who reads it until it expires, so keep it secret.
     """
-    from gossamer.cli.views.invite_advice import advice
-    from gossamer.node.daemon.control.invites import NetworkFacts
     from gossamer.node.daemon.control.socket import MakeInvite
-    from gossamer.node.data_text import shared_text
     from gossamer.node.runs.past_runs import past_run
-    from gossamer.p2p.identity.invite import utc_text
 
     check_is_current(common.home, run)
     if source and not files:
@@ -81,18 +78,9 @@ def invite(
     if files:
         answer["files"] = _write_files(common, files, source, answer)
     common.print(answer, escape(answer["invite"]))
-    expires_unix_s = answer["expires_unix_s"]
-    common.err().print("expires  " + ("never" if expires_unix_s is None else utc_text(expires_unix_s)))
-    network = msgspec.convert(answer.get("network", {}), NetworkFacts)
+    past = past_run(common.home, common.home.remembered_run())
     is_custom = custom_spec(common.home) is not None
-    for line in advice(answer["audience"], network, answer.get("pending", []), is_custom=is_custom):
-        common.hint(line)
-    if (past := past_run(common.home, common.home.remembered_run())) and past.spec.shared_data:
-        common.err().print(
-            f"data     every member downloads this run's data: {shared_text(past.spec)}",
-            markup=False,
-            soft_wrap=True,
-        )
+    explain_invite(common, answer, past.spec if past else None, is_custom=is_custom)
     if answer["secret"]:
         common.hint("secret   anyone who reads it can join, for as long as it is valid")
     if files:
@@ -107,6 +95,24 @@ def invite(
         common.hint("next     send it over a private channel; there: gossamer join -    and paste it")
     elif options := answer.get("join_options"):
         common.hint(f"next     announce it; there: gossamer join 'INVITE'{options}")
+
+
+def explain_invite(
+    common: CommandContext, answer: Any, spec: RunSpec | None, *, is_custom: bool = False
+) -> None:
+    from gossamer.cli.views.invite_advice import advice
+    from gossamer.node.daemon.control.invites import NetworkFacts
+    from gossamer.node.data_text import shared_text
+    from gossamer.p2p.identity.invite import utc_text
+
+    expires_unix_s = answer["expires_unix_s"]
+    common.err().print("expires  " + ("never" if expires_unix_s is None else utc_text(expires_unix_s)))
+    network = msgspec.convert(answer.get("network", {}), NetworkFacts)
+    for line in advice(answer["audience"], network, answer.get("pending", []), is_custom=is_custom):
+        common.hint(line)
+    if spec and spec.shared_data:
+        text = f"data     every member downloads this run's data: {shared_text(spec)}"
+        common.err().print(text, markup=False, soft_wrap=True)
 
 
 def _write_files(

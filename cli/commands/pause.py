@@ -1,7 +1,7 @@
 """``gossamer pause`` and ``gossamer resume``. Each asks the node, and then follows its status."""
 
 import threading
-from typing import TYPE_CHECKING, Annotated
+from typing import Annotated
 
 import typer
 
@@ -10,9 +10,6 @@ from gossamer.cli.inputs.durations import parse_duration_s
 from gossamer.common.errors import GossamerError
 from gossamer.common.formatting import duration
 from gossamer.node.status import NodeStatus, PauseStage, pause_text, steps_text
-
-if TYPE_CHECKING:
-    pass
 
 POLL_S = 0.25
 WAIT_S_MAX = 1800.0

@@ -4,14 +4,13 @@ import contextlib
 import sys
 from typing import TYPE_CHECKING, Any
 
-import msgspec
 import trio
 
+from gossamer.cli.commands.invite import explain_invite
 from gossamer.cli.common import CommandContext
 from gossamer.common.errors import GossamerError
 from gossamer.node.daemon.control.socket import MakeInvite
 from gossamer.node.daemon.monitoring.terminal import TERMINAL
-from gossamer.node.data_text import shared_text
 from gossamer.p2p.identity.invite import utc_text
 from gossamer.training.spec.run_spec import RunSpec
 from gossamer.training.spec.sections import StdlibDataSpec
@@ -71,25 +70,12 @@ def _show_line_to_paste(common: CommandContext, spec: RunSpec, answer: dict[str,
 
 def _print_invite(common: CommandContext, spec: RunSpec, answer: dict[str, Any]) -> None:
     """Print what ``gossamer invite`` would."""
-    from gossamer.cli.views.invite_advice import advice
-    from gossamer.node.daemon.control.invites import NetworkFacts
-
     if common.json:
         common.print(answer, "")
     else:  # On a terminal, only standard error keeps clear of the status line.
         stream = sys.stderr if sys.stdout.isatty() and sys.stderr.isatty() else sys.stdout
         print(answer["invite"], file=stream, flush=True)
-    common.hint(f"expires  {utc_text(answer['expires_unix_s'])}; for longer: gossamer invite --expires 30d")
-    network = msgspec.convert(answer["network"], NetworkFacts)
-    for line in advice(answer["audience"], network, answer["pending"]):
-        common.hint(line)
-    if spec.shared_data:
-        text = f"data     every member downloads this run's data: {shared_text(spec)}"
-        common.err().print(text, markup=False, soft_wrap=True)
-    how = (
-        "over a private channel, because it admits anyone who reads it"
-        if answer["secret"]
-        else "to the others"
-    )
+    explain_invite(common, answer, spec)
+    how = "over a private channel, because it admits anyone who reads it" if answer["secret"] else "to others"
     join = "gossamer join -" if spec.shared_data else "gossamer join - --data PATH"
     common.hint(f"next     send the invite above {how}; there: {join}{answer['join_options']}")

@@ -241,6 +241,11 @@ _ONE_BYTE = _option(
     "--one-byte",
     "Train small adapters in one-byte mode, for very slow links or very little memory. Needs --model.",
 )
+_CARDS = _option(
+    "--cards",
+    "Estimate the time for members with these RTX cards, such as 2x4090,10x3060. Implies --sized-for gpu.",
+    metavar="CARDS",
+)
 _SIZED_FOR = _option(
     "--sized-for",
     "What the members will train on. Defaults to gpu if this machine has one or the model has over 900M parameters."
@@ -283,6 +288,7 @@ class NewRunOptions:
     traffic: TrafficOption = None
     one_byte: Annotated[bool, _ONE_BYTE] = False
     sized_for: Annotated[Literal["cpu", "gpu"] | None, _SIZED_FOR] = None
+    cards: Annotated[str | None, _CARDS] = None
     length: LengthOptions
     usage: DataOptions
 
@@ -323,7 +329,8 @@ class NewRunOptions:
             public=public,
             stewards=tuple(self.steward or ()),
             share_data=self.share_data,
-            sized_for=self.sized_for,
+            sized_for=self.sized_for or ("gpu" if self.cards else None),
+            cards=self.cards,
             starts_here=starts_here,
         )
 
@@ -356,6 +363,7 @@ class NewRunOptions:
             ("--name", self.name),
             *(("--steward", each) for each in self.steward or ()),
             ("--sized-for", self.sized_for),
+            ("--cards", self.cards),
             ("--traffic", "none" if self.traffic == 0 else self.traffic),
             ("--steps", length.steps),
             ("--epochs", length.epochs),

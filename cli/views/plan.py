@@ -55,6 +55,8 @@ def plan_facts(plan: RunPlan) -> dict[str, object]:
     if plan.sizing:
         facts["sized_for"] = "gpu" if plan.sizing.for_gpus else "cpu"
     facts |= _length_facts(plan.length)
+    if plan.crowd:
+        facts |= {"cards": msgspec.to_builtins(plan.crowd), "cards_duration_s": plan.crowd_duration_s}
     if plan.traffic:
         facts["traffic_bytes"] = msgspec.to_builtins(plan.traffic)
     if shared := plan.spec.shared_data:
@@ -79,7 +81,7 @@ def plan_lines(plan: RunPlan, request: RunRequest) -> list[str]:
         lines += _context_lines(plan.context)
     if plan.sizing:
         lines.append(_sizing_line(plan.sizing))
-    lines += _length_lines(plan.length)
+    lines += _length_lines(plan.length) + [f"{label:<8} {text}" for label, text in _crowd_rows(plan)]
     lines += [f"{label:<8} {text}" for label, text in _mix_rows(plan.length) + _size_rows(plan, request)]
     if plan.traffic:
         lines.append(f"traffic  {plan.traffic.total_text()}")
@@ -109,6 +111,7 @@ def summary_rows(plan: RunPlan, request: RunRequest) -> list[tuple[str, str]]:
         ("model", f"{plan.model.name or Path(str(request.model)).name} {method}, {parameters:,} parameters"),
         ("length", f"{steps}, {length.coverage()} with {pluralize(length.members, 'member')}"),
         ("time", f"{time}; set it with {_length_options(plan.spec)}"),
+        *_crowd_rows(plan),
         *_corpus_rows(plan),
         *_mix_rows(length),
         *_size_rows(plan, request),
@@ -128,6 +131,15 @@ def summary_rows(plan: RunPlan, request: RunRequest) -> list[tuple[str, str]]:
     if request.public and not request.name:
         rows.append(("name", f"{plan.spec.name}, which others see; set it with --name"))
     return rows + _privacy_rows(plan) + _warning_rows(plan)
+
+
+def _crowd_rows(plan: RunPlan) -> list[tuple[str, str]]:
+    rows = [("crowd", f"an {each.name} cannot hold this run") for each in plan.crowd if not each.step_s]
+    if seconds := plan.crowd_duration_s:
+        cards = ", ".join(f"{each.count} x {each.name}" for each in plan.crowd if each.step_s)
+        basis = "an estimate from their data sheets, if all train day and night"
+        rows.insert(0, ("crowd", f"roughly {rough_duration(seconds)} with {cards}; {basis}"))
+    return rows
 
 
 def _history_rows(plan: RunPlan) -> list[tuple[str, str]]:

@@ -5,6 +5,7 @@ import tempfile
 from collections.abc import Callable
 from dataclasses import dataclass, replace
 from pathlib import Path
+from statistics import median_low
 from typing import NamedTuple
 
 import msgspec
@@ -124,6 +125,15 @@ class Length:
         if not isinstance(self.step, StepTime):
             return None
         return (self._steps_taken + self._evaluation_steps()) * self.step.seconds
+
+    def duration_with(self, steps_s: list[float]) -> float:
+        """Return the time for members whose steps take this long: until half are done, or the epochs are read."""
+        typical_s, speed = median_low(steps_s), sum(1 / each for each in steps_s)
+        seconds = self.spec.train.steps * typical_s
+        if isinstance(self.epoch, Epoch) and not self.epoch.is_partial:
+            sequences = self.spec.epochs_for(speed * min(steps_s)) * self.epoch.sequences
+            seconds = min(seconds, sequences / StepPlan.of(self.spec.train).sequences / speed)
+        return seconds + self._evaluation_steps() * typical_s
 
     def steps_for_epochs(self, epochs: float) -> int:
         """Return the steps in which all members together cover ``epochs``. Raises GossamerError if unknown."""

@@ -8,6 +8,8 @@ from pathlib import Path
 import msgspec
 
 from gossamer.common.errors import UsageError
+from gossamer.common.limits import DEFAULT_LIMITS
+from gossamer.node.estimates.cards import crowd_of, parse_cards
 from gossamer.node.home.config import NodeConfig
 from gossamer.node.home.folder import Home
 from gossamer.node.planning.data_files import (
@@ -73,6 +75,7 @@ def plan_run(request: RunRequest, config: NodeConfig, doing: Doing) -> RunPlan:
 def _plan_job(request: RunRequest, config: NodeConfig, doing: Doing) -> RunPlan:
     if request.epsilon:
         return _plan_private(with_private_length(request), config, doing)
+    cards = parse_cards(request.cards, DEFAULT_LIMITS.merging_members_max) if request.cards else []
     pairs = read_run_pairs(request.pairs, request.pair_columns) if request.pairs else []
     # A model often is too large to train whole, which the user should learn before any data is downloaded.
     model = inspect_requested_model(request, config) if request.asks_for_all_weights else None
@@ -108,6 +111,8 @@ def _plan_job(request: RunRequest, config: NodeConfig, doing: Doing) -> RunPlan:
         plan = plan_model(tune, request, location, data, config, doing)
         warnings = [*text_warnings(plan.spec, tune.model.pretrained, data), *repetition_warnings(plan.length)]
         plan = replace(_with_history(plan, tune, request), warnings=warnings)
+        if cards:
+            plan = replace(plan, crowd=crowd_of(cards, plan.spec, replace(tune, spec=plan.spec).work))
         if tune.counts and data:
             facts = teaching_facts(plan.spec, tune.model.pretrained, tune.counts, mixed)
             plan = replace(plan, teaching=replace(facts, better_models=tune.better_models(data)))

@@ -3,6 +3,7 @@
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 
+from gossamer.node.estimates.cards import CardGroup
 from gossamer.node.estimates.member_needs import MemberNeeds
 from gossamer.node.estimates.traffic import Traffic
 from gossamer.node.home.config import NodeConfig
@@ -75,11 +76,17 @@ class RunPlan:
     added: AddedText | None = None
     """Set if a continued run shares a text that has parts of the earlier run's."""
     privacy: PrivacyFacts | None = None
+    crowd: list[CardGroup] = field(default_factory=list)
     warnings: list[PlanWarning] = field(default_factory=list)
 
     @property
     def spec(self) -> RunSpec:
         return self.length.spec
+
+    @property
+    def crowd_duration_s(self) -> float | None:
+        steps_s = [each.step_s for each in self.crowd for _ in range(each.count) if each.step_s]
+        return self.length.duration_with(steps_s) if steps_s else None
 
     def with_spec(self, spec: RunSpec, config: NodeConfig, *, public: bool) -> RunPlan:
         """Return the plan with its final ``spec``, and with the traffic that follows from it."""

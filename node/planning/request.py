@@ -103,6 +103,8 @@ class RunRequest:
     """The stewards of a public run besides its founder."""
     share_data: bool = False
     sized_for: Hardware | None = None
+    cards: str | None = None
+    """The crowd for which the time is estimated. It does not change the spec."""
     starts_here: bool = False
     """True if this machine is about to train the run. Otherwise the spec may be meant for others."""
     testnet_nodes: int = 0
@@ -112,6 +114,7 @@ class RunRequest:
         tuning = {
             "--rank": self.rank,
             "--lora": self.lora,
+            "--cards": self.cards,
             "--sized-for": self.sized_for,
             "--one-byte": self.one_byte,
             "--pairs": self.pairs,
@@ -123,6 +126,8 @@ class RunRequest:
         for flag, value in tuning.items():
             if value and self.model is None:
                 raise UsageError(f"{flag} needs a pretrained model: name one with --model")
+        if self.cards and (self.epsilon or self.one_byte):
+            raise UsageError("steps with --epsilon or --one-byte cannot be estimated: leave out --cards")
         if self.epsilon:
             self._check_privacy()
         if self.mix.paths and not (self.model and self.share_data):

@@ -7,8 +7,9 @@ from pathlib import Path
 
 import torch
 
-from benchmarks.memory.cards import FREE_RAM_BYTES, GIB
+from benchmarks.memory.cards import GIB
 from gossamer.node.base.execution_plan import plan_execution
+from gossamer.node.estimates.cards import FREE_RAM_BYTES
 from gossamer.node.gpu_report.synthetic import SyntheticRun
 from gossamer.node.home.config import NodeConfig
 from gossamer.node.trainer.building import build_trainer

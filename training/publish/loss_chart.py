@@ -12,8 +12,8 @@ LEGEND_ENTRIES_MAX = 10
 """The number of matplotlib's default colours. Further curves are drawn in grey."""
 
 
-def draw_losses(record: TrainingRecord) -> bytes:
-    """Return the chart as a PNG file."""
+def draw_losses(record: TrainingRecord, title: str = "") -> bytes:
+    """Return the chart as a PNG file. With a ``title`` it stands by itself, and has the members' shares too."""
     # Only exports need matplotlib, which takes a second to import.
     from matplotlib.figure import Figure
     from matplotlib.ticker import MaxNLocator
@@ -21,17 +21,28 @@ def draw_losses(record: TrainingRecord) -> bytes:
     panels = [
         draw for draw, data in ((_draw_training, record.curves), (_draw_held_out, record.held_out)) if data
     ]
-    figure = Figure(figsize=(5.5 * len(panels), 3.6), layout="constrained")
-    for draw, axes in zip(
-        panels, figure.subplots(1, len(panels), sharex=True, squeeze=False)[0], strict=True
-    ):
+    heights = [3.6] * bool(panels) + [1.5 + 0.25 * len(record.members)] * bool(title)
+    figure = Figure(figsize=(5.5 * (2 if title else len(panels)), sum(heights)), layout="constrained")
+    rows = figure.subfigures(len(heights), 1, height_ratios=heights, squeeze=False)[:, 0]
+    charts = rows[0].subplots(1, len(panels), sharex=True, squeeze=False)[0] if panels else ()
+    for draw, axes in zip(panels, charts, strict=True):
         draw(axes, record)
         axes.set(xlabel="step", ylabel="loss per token")
         axes.xaxis.set_major_locator(MaxNLocator(8, steps=[1, 2, 5, 10], integer=True))
         axes.grid(alpha=0.3)
+    if title:
+        figure.suptitle(_drawable(title), fontsize="x-large", parse_math=False)
+        _draw_shares(rows[-1].subplots(), record)
     image = io.BytesIO()
     figure.savefig(image, format="png", dpi=120)
     return image.getvalue()
+
+
+def _draw_shares(axes: Axes, record: TrainingRecord) -> None:
+    places, shares = range(len(record.members)), [each.share for each in record.members]
+    axes.bar_label(axes.barh(places, shares), [f"{share:.1%}" for share in shares], padding=3)
+    axes.set_yticks(places, [_drawable(each.label) for each in record.members], parse_math=False)
+    axes.set(title="Share of the training", xticks=[], xmargin=0.08, ylim=(len(places) - 0.4, -0.6))
 
 
 def _draw_training(axes: Axes, record: TrainingRecord) -> None:

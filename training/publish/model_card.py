@@ -91,6 +91,19 @@ class TrainingRecord:
     def has_chart(self) -> bool:
         return bool(self.curves or self.held_out)
 
+    def without_measurements(self) -> TrainingRecord:
+        """Return what a run with differential privacy may show. Any new field is left out."""
+        return TrainingRecord(
+            members=self.members,
+            members_left_out=self.members_left_out,
+            merges=self.merges,
+            merges_counted=self.merges_counted,
+            tokens=self.tokens,
+            rollbacks=self.rollbacks,
+            earlier=self.earlier,
+            finished_without=self.finished_without,
+        )
+
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ModelCard:
@@ -129,7 +142,6 @@ class ModelCard:
 
 def private_card(card: ModelCard, epsilon_max: float) -> ModelCard:
     """Return the card of a run with differential privacy. It lists what to keep, so any new field is left out."""
-    record = card.record
     return ModelCard(
         run=card.run,
         run_id=card.run_id,
@@ -141,16 +153,7 @@ def private_card(card: ModelCard, epsilon_max: float) -> ModelCard:
         about=card.about,
         epsilon_max=epsilon_max,
         private_runs=card.private_runs,
-        record=TrainingRecord(
-            members=record.members,
-            members_left_out=record.members_left_out,
-            merges=record.merges,
-            merges_counted=record.merges_counted,
-            tokens=record.tokens,
-            rollbacks=record.rollbacks,
-            earlier=record.earlier,
-            finished_without=record.finished_without,
-        ),
+        record=card.record.without_measurements(),
     )
 
 

@@ -60,6 +60,7 @@ def test_every_option_is_repeated_in_the_command_for_the_real_run():
     values = {
         "--sized-for": "cpu",
         "--size": "1234567",
+        "--cards": "2x4090",
         "--for": "90m",
         "--traffic": "none",
         "--held-out": "0",
