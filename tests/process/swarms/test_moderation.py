@@ -38,6 +38,8 @@ async def test_blocks_and_rollbacks_take_a_majority_and_survive_a_restart(tmp_pa
         await until([first], lambda statuses: all(peer.tokens_per_s for peer in statuses[0].peers))
         listed = json.loads(await command(first, "peers", "--json"))
         assert [(peer["device"], peer["version"]) for peer in listed] == [("CPU", everyone[0].version)] * 2
+        await command(first, "picture", "--out", tmp_path / "progress.png")
+        assert (tmp_path / "progress.png").read_bytes().startswith(b"\x89PNG")
 
         assert "it takes 2 to put it out" in await command(first, "peers", "block", faulty[-6:])
         assert faulty in (await merged(first))["contributors"]

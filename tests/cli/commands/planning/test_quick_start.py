@@ -244,3 +244,13 @@ def test_a_model_in_a_locked_folder_is_not_called_missing(gossamer, starts, monk
     monkeypatch.setattr(os, "stat", locked)
     refused = gossamer(command, "--model", "locked/base", "--data", "notes.txt")
     assert (refused.code, "Permission denied" in refused.err) == (ExitCode.CONFIG, True), refused.err
+
+
+def test_repeating_it_resumes_after_files_were_added_to_shared_data(gossamer, starts):
+    Path("texts").mkdir()
+    Path("notes.txt").rename("texts/notes.txt")
+    command = "run", "--model", "My Model", "--data", "texts", "--share-data", "--steps", "30"
+    gossamer(*command)
+    Path("texts/book.txt").write_text("A book that was found on the second day.\n" * 50)
+    assert "step 0" not in gossamer(*command).err
+    assert starts[1].spec == starts[0].spec

@@ -175,7 +175,7 @@ def test_private_invite_is_marked_as_secret(gossamer: Gossamer, node: FakeNode) 
         assert result.out.startswith("gossamer:join/1/")
         assert ("secret" in result.err) == private
         assert "expires  2030-03-17 17:46 UTC" in result.err
-        assert ("private" in gossamer("status").out) == private
+        assert ("invite only" in gossamer("status").out) == private
     assert "expires  never" in gossamer("invite", "--expires", "never").err
     assert [request.expires_s for request in node.requests] == [7 * 86400, 7 * 86400, None]
 
