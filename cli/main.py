@@ -17,6 +17,7 @@ import msgspec
 import typer
 from typer.core import TyperGroup
 
+from gossamer.cli.changes.commands import change, notice
 from gossamer.cli.checks.doctor import doctor
 from gossamer.cli.commands import (
     chat,
@@ -77,6 +78,7 @@ _PANELS: dict[str, dict[str, Any]] = {
         "dashboard": dashboard.dashboard,
         "picture": dashboard.picture,
         "peers": moderation.peers_app,
+        "notice": notice,
         "start": control.start,
         "pause": pause.pause,
         "resume": pause.resume,
@@ -150,6 +152,7 @@ for panel, entries in _PANELS.items():
             command(app, name, rich_help_panel=panel)(entry)
 command(data.data_app)(sample_data.sample)
 command(data.data_app)(unprotect)
+command(train.train_app)(change)
 command(sim_app, "compare")(compare)
 command(control.merge_app, "rollback")(moderation.rollback)
 

@@ -119,6 +119,8 @@ class MembersSpec(_Section, frozen=True, kw_only=True):
     """The probability that a machine is behind an earlier one's router. Partitions do not separate such machines."""
     founder_leaves: Share = 0.0
     """The probability that the founder leaves for good, once the others have joined."""
+    changes_plan: Share = 0.0
+    """The probability that the founder lowers the rate and lengthens the run once or twice, with ``train change``."""
     all_off: Share = 0.0
     """The probability of one to three hours in which every machine is off. They add to ``duration_s``."""
 

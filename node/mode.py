@@ -14,6 +14,7 @@ from gossamer.common.errors import GossamerError
 from gossamer.gossip.membership.members import Member
 from gossamer.gossip.membership.messages import Heartbeat
 from gossamer.gossip.merge.history.chain import MergeChain
+from gossamer.gossip.merge.rules.record import MergeRound
 from gossamer.node.curve.choice import chosen_best
 from gossamer.node.curve.history import BestMerge
 from gossamer.node.model.weights import Provenance, Weights, WeightsKind
@@ -116,6 +117,9 @@ class Mode(Protocol):
 
     def train_alone(self) -> bool:
         """Stop waiting for other members of a public run, and return whether this node was waiting."""
+
+    async def hold_merges(self) -> tuple[MergeRound, Tensor]:
+        """As a steward, stop the merges for a change of plan. Return the round after the last one, and its weights."""
 
     async def vote_rollback(self, height: int | None) -> None:
         """Vote to return to the merge at ``height``, or withdraw the vote."""

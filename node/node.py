@@ -39,6 +39,7 @@ from gossamer.node.peers.contact import Contact, Membership
 from gossamer.node.progress.loss_monitor import LossMonitor
 from gossamer.node.progress.pause import Pause
 from gossamer.node.progress.step_speed import SpeedSmoother
+from gossamer.node.rules.following import later_plan
 from gossamer.node.runtime import NodeOptions, Runtime
 from gossamer.node.state.checkpoints import Checkpoints
 from gossamer.node.state.persistent_state import NodeState
@@ -114,7 +115,7 @@ class Node[M: Mode]:
         self.has_persisted = False
         """True once a graceful stop has saved the state, or has given up."""
         self.is_handing_over = False
-        """True if another process continues from this node's checkpoint at once."""
+        """True if another process or run continues from this node's checkpoint."""
         self.is_held = False
         self.lacks_seat = False
         self.get_device_kind: Callable[[], str] = str
@@ -188,6 +189,7 @@ class Node[M: Mode]:
 
     def stop(self) -> None:
         """Ask the node to say goodbye, checkpoint and shut down, which makes ``run`` return."""
+        self.contact.is_following = False
         self._stopping.set()
 
     @property
@@ -233,7 +235,9 @@ class Node[M: Mode]:
             nursery.start_soon(self._announce_address_changes)
             nursery.start_soon(self.fetcher.partial_downloads.run_expiry)
             self.mode.start(nursery)
+            nursery.start_soon(self.contact.follow_plan, self)
             await self._stopping.wait()
+            self.is_handing_over |= bool(later_plan(self.spec, self.contact.stewardship.saved))
             self.phase = Phase.STOPPING
             await self.mode.withdraw()
             self._withdrawn = True

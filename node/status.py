@@ -481,11 +481,20 @@ class StewardStatus(msgspec.Struct, frozen=True, kw_only=True):
     """The merge to which the run has yet to return."""
 
 
+class NoticeStatus(msgspec.Struct, frozen=True):
+    """What a steward or the founder has last told all members. ``text`` may hold any characters."""
+
+    peer: str
+    text: str
+    age_s: float
+
+
 def stewards_text(peers: Sequence[str], names: Mapping[str, str]) -> str:
     """Describe who decides about a run, for a volunteer. Returns an empty string if its members vote."""
     labels = ", ".join(member_label(peer, names.get(peer, "")) for peer in peers)
     return (
-        labels and f"{labels} can end the run, roll it back and block members, but not control your machine"
+        labels
+        and f"{labels} can change the plan, end the run, roll it back and block members, but not control your machine"
     )
 
 
@@ -739,6 +748,7 @@ class NodeStatus(msgspec.Struct, frozen=True, kw_only=True):
     """This and ``rollback`` are None unless the run sets ``merge.robust``."""
     rollback: RollbackStatus | None = None
     stewards: StewardStatus | None = None
+    notice: NoticeStatus | None = None
     """None if the members decide by vote."""
     refusals: dict[str, int]
     """Rejections by reason: malformed, signature, wrong-run, hash, non-finite, norm and so on."""
@@ -756,6 +766,10 @@ class NodeStatus(msgspec.Struct, frozen=True, kw_only=True):
     @property
     def steward_labels(self) -> str:
         return self._labels(self.stewards.peers if self.stewards else ())
+
+    @property
+    def notice_text(self) -> str:
+        return f"{self._labels([self.notice.peer])}: {self.notice.text}" if self.notice else ""
 
     @property
     def steward_decisions(self) -> list[str]:

@@ -7,7 +7,7 @@ import contextlib
 import os
 import re
 import sys
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING
 
 import typer
 
+from gossamer.cli.changes.following import follow
 from gossamer.cli.commands import quick_start, start_notices
 from gossamer.cli.commands.node_options import NodeFlags
 from gossamer.cli.commands.startup import StartupReporter
@@ -29,7 +30,7 @@ from gossamer.cli.inputs.run_ids import find_run, names_a_run
 from gossamer.cli.inputs.swarm_lists import FoundSwarm, find_swarm, read_swarm
 from gossamer.common.background import in_thread
 from gossamer.common.imports import large_imports
-from gossamer.node.daemon.node_start import NodeStart, StartedBy
+from gossamer.node.daemon.node_start import NodeStart, PlanChanged, StartedBy
 from gossamer.node.downloads.meter import HubMeter
 from gossamer.node.home.config import NodeConfig
 from gossamer.node.home.creation import prepare_home
@@ -45,6 +46,7 @@ from gossamer.node.starting.remembering import OptionsKeeper
 from gossamer.node.starting.resolving import StartRequest, resolve_start
 from gossamer.node.starting.target import FromSpec, Join, Resume, Target, target_of_file
 from gossamer.p2p.identity.keys import Identity
+from gossamer.training.spec.run_spec import run_id
 
 if TYPE_CHECKING:
     from gossamer.node.daemon.context import DaemonContext
@@ -79,8 +81,27 @@ def run(
     common: CommandContext, request: StartRequest, named: str | None, fine_tune: RunRequest | None
 ) -> None:
     """Start the run that ``--run`` has ``named``, or ``fine_tune``, or else the home's last run."""
+    target = None if named is None else _parse_run(common.home, named)
+    _following(common, request, partial(_run, common, request, target, fine_tune))
+
+
+def _following(common: CommandContext, request: StartRequest, node: Callable[[], None]) -> None:
+    """Call ``node``, and after each change of plan run a node in the successor."""
+    while True:
+        try:
+            return node()
+        except PlanChanged as changed:
+            left = changed.run
+        successor = follow(common, left)
+        if successor.shared_data:  # The successor has its own copy of the records.
+            request = replace(request, settings={**request.settings, "data_path": None, "columns": None})
+        node = partial(_run, common, request, Resume(run_id(successor)), None)
+
+
+def _run(
+    common: CommandContext, request: StartRequest, target: Target | None, fine_tune: RunRequest | None
+) -> None:
     home = common.home
-    target = None if named is None else _parse_run(home, named)
     is_first_run = (fine_tune or isinstance(target, FromSpec)) and home.remembered_run() is None
     # In a home that has been used, a missing key is an error: a new one would make this node another member.
     if is_first_run or request.started_by == "program":
@@ -116,6 +137,18 @@ def run(
 
 
 def join(
+    common: CommandContext,
+    request: StartRequest,
+    text: str,
+    lists: Sequence[str] | None,
+    *,
+    yes: bool,
+    wait: bool,
+) -> None:
+    _following(common, request, partial(_join, common, request, text, lists, yes=yes, wait=wait))
+
+
+def _join(
     common: CommandContext,
     request: StartRequest,
     text: str,

@@ -36,7 +36,7 @@ from gossamer.node.planning.request import RunRequest
 from gossamer.node.planning.spec_file import check_not_exists, default_name, write_run
 
 train_app = typer.Typer(
-    help="Create a run spec, the file that defines what a swarm trains.", no_args_is_help=True
+    help="Write the spec that defines what a swarm trains, or change a running plan.", no_args_is_help=True
 )
 
 NewFile = Annotated[
@@ -152,7 +152,8 @@ def continue_last(
 ) -> None:
     """Write a run spec that continues training from the result of an earlier run.
 
-    The node must be stopped. The result is a new run, so the other members need a new invite.
+    The node must be stopped. The result is a new run, so the other members need a new invite. To change a run that
+    has not finished, and keep its members, use `gossamer train change`.
     By default, it is as long as the earlier run, or as the text that was added to shared data calls for.
     """
     import trio
@@ -245,7 +246,8 @@ def continue_last(
     if past.step < past.spec.train.steps and not (remaining or past.spec.one_byte):
         lines += [
             "note     that run is unfinished, but the schedule starts over",
-            f"         to take only its last {past.spec.train.steps - done:,} steps, add --remaining",
+            f"         to keep its last {past.spec.train.steps - done:,} steps and its members, start it, and:"
+            " gossamer train change",
         ]
     if past.spec.shared_data and not spec.shared_data:
         lines.append(

@@ -14,3 +14,8 @@ def confirm(question: str) -> bool:
     sys.stderr.write(f"{question} [y/N] ")
     sys.stderr.flush()
     return sys.stdin.readline().strip().lower() in ("y", "yes")
+
+
+def agrees(question: str) -> bool:
+    """Like ``confirm``, but the answer is no unless somebody can see the question."""
+    return can_ask() and sys.stderr.isatty() and confirm(question)

@@ -256,6 +256,8 @@ _SIZED_FOR = _option(
 LanguageOption = Annotated[list[str] | None, _LANGUAGE]
 DataSourceOption = Annotated[str | None, _DATA_SOURCE]
 DataLicenseOption = Annotated[str | None, _DATA_LICENSE]
+PairsOption = Annotated[Path | None, _PAIRS]
+QuestionOption = Annotated[list[str] | None, _QUESTION]
 
 
 def card_of(languages: list[str] | None, source: str | None, data_license: str | None) -> CardSpec:
@@ -272,9 +274,9 @@ class NewRunOptions:
     name: Annotated[str | None, _NAME] = None
     share_data: Annotated[bool, _option("--share-data", SHARE_DATA_HELP)] = False
     mix: Annotated[str | None, _MIX] = None
-    pairs: Annotated[Path | None, _PAIRS] = None
+    pairs: PairsOption = None
     pair_columns: PairColumnsOption = None
-    question: Annotated[list[str] | None, _QUESTION] = None
+    question: QuestionOption = None
     language: LanguageOption = None
     data_source: DataSourceOption = None
     data_license: DataLicenseOption = None

@@ -89,6 +89,10 @@ class BlobServer:
         """Return the upload bandwidth that recent uploads have shown, or None if there were none."""
         return self.uplink.bytes_per_s()
 
+    @property
+    def is_busy(self) -> bool:
+        return bool(self._readers)
+
     async def wait_idle(self) -> None:
         while self._readers:
             await self._reader_done.wait()

@@ -33,7 +33,7 @@ from gossamer.gossip.discovery.address_book import (
 )
 from gossamer.gossip.discovery.detours import Detours
 from gossamer.gossip.discovery.handshake import HelloHandshake, refusal_text
-from gossamer.gossip.discovery.messages import Hello
+from gossamer.gossip.discovery.messages import OTHER_PLAN, Hello
 from gossamer.gossip.discovery.transient_connections import TransientConnections
 from gossamer.gossip.membership.messages import Heartbeat
 from gossamer.gossip.membership.register_table import RegisterTable
@@ -84,7 +84,8 @@ class ConnectionManager:
     """The connections of a node to its swarm.
 
     ``bootstrap`` lists ``ADDRESS/p2p/PEER`` strings; an invalid one raises AddressError. ``spec`` is the
-    canonically encoded run spec. ``inbound_transient_max`` limits how many peers of other runs may be
+    canonically encoded run spec, and ``first_spec`` that of the first run if the plan has changed.
+    ``inbound_transient_max`` limits how many peers of other runs may be
     connected, and ``capacity`` the live members.
     """
 
@@ -99,11 +100,14 @@ class ConnectionManager:
         bootstrap: Sequence[str],
         inbound_transient_max: int = 0,
         capacity: int | None = None,
+        first_spec: bytes = b"",
+        on_other_plan: Callable[[PeerId], Awaitable[None]] | None = None,
     ) -> None:
         self.transient = TransientConnections(swarm.transport, inbound_max=inbound_transient_max)
         self.relay_problem: Callable[[], str] = lambda: ""
         """Set by the daemon. Returns a description of any problem with its public relays, or an empty string."""
         self._swarm = swarm
+        self._on_other_plan = on_other_plan
         self._transport = swarm.transport
         self._book = book
         self._reputation = swarm.reputation
@@ -112,6 +116,7 @@ class ConnectionManager:
             swarm,
             registers=registers,
             spec=spec,
+            first_spec=first_spec,
             agent=agent,
             capacity=capacity or swarm.limits.members_max,
             on_hello=self._on_handshake,
@@ -434,6 +439,11 @@ class ConnectionManager:
             hello = await self._handshake.send_hello(peer)
         except CallRefused as refused:
             if refused.code == "wrong-run" and self.transient.admit(peer):
+                return
+            if refused.code == OTHER_PLAN and self._on_other_plan:
+                await self._on_other_plan(peer)
+                self._book.record_disconnect(peer, trio.current_time())
+                await self._transport.disconnect(peer, refused.what)
                 return
             self._last_refusal = refusal_text(peer, refused, self._handshake.hello().agent)
             self.awaits_room |= refused.code == "full" and is_outbound and not self.neighbours

@@ -3,12 +3,14 @@
 from collections.abc import Callable
 
 import trio
+from blake3 import blake3
 from msgspec import UNSET
 
 from gossamer.common.errors import CallRefused, MalformedMessage, TransportError
-from gossamer.gossip.discovery.join_queries import PEER_EXCHANGE_COUNT
+from gossamer.gossip.discovery.join_queries import PEER_EXCHANGE_COUNT, hello_of
 from gossamer.gossip.discovery.messages import (
     HELLO_PROTOCOL,
+    OTHER_PLAN,
     PROTOCOL_VERSION,
     Hello,
     SpecBytes,
@@ -38,13 +40,15 @@ class HelloHandshake:
         *,
         registers: RegisterTable,
         spec: bytes,
+        first_spec: bytes,
         agent: str,
         capacity: int,
         on_hello: Callable[[PeerId, Hello], None],
     ) -> None:
         self._swarm = swarm
         self._registers = registers
-        self._spec = spec
+        self._first = blake3(first_spec).digest() if first_spec else swarm.run
+        self._specs = {self._first: first_spec, swarm.run: spec}
         self._agent = agent
         self._capacity = capacity
         self._on_hello = on_hello
@@ -59,10 +63,8 @@ class HelloHandshake:
         return theirs
 
     def hello(self) -> Hello:
-        addresses = self._swarm.transport.local.addresses[: self._swarm.limits.addresses_per_peer_max]
-        return Hello(
-            run=self._swarm.run, version=PROTOCOL_VERSION, agent=self._agent, addresses=list(addresses)
-        )
+        swarm = self._swarm
+        return hello_of(swarm.transport, swarm.run, self._agent, swarm.limits, self._first)
 
     def has_room_for(self, peer: PeerId) -> bool:
         """Stewards and former members may always return, or a founder that restarts could lose its place."""
@@ -77,13 +79,15 @@ class HelloHandshake:
         return seated < self._capacity and len(alive) < ONLINE_PER_SEAT * self._capacity
 
     def _check(self, hello: Hello) -> None:
-        if hello.run != self._swarm.run:
+        if hello.run != self._swarm.run and (hello.first or hello.run) != self._first:
             raise CallRefused(
                 "wrong-run",
                 f"one side is in run {self._swarm.run.hex()[:12]}, the other in {hello.run.hex()[:12]}",
             )
         if hello.version != PROTOCOL_VERSION:
             raise CallRefused("version", mismatch(hello, self._agent))
+        if hello.run != self._swarm.run:
+            raise CallRefused(OTHER_PLAN, "one side has yet to follow a change of plan")
 
     async def ask_for_peers(self, peer: PeerId) -> None:
         """Request heartbeats from ``peer``. They carry signed addresses, and the register table validates them."""
@@ -106,9 +110,9 @@ class HelloHandshake:
                 self._on_hello(peer, request)
                 return self.hello()
             case WantSpec(run=run):
-                if run != self._swarm.run:
+                if run not in self._specs:
                     raise CallRefused("wrong-run", f"this peer is in run {self._swarm.run.hex()[:12]}")
-                return SpecBytes(spec=self._spec, is_full=UNSET if self.has_room_for(peer) else True)
+                return SpecBytes(spec=self._specs[run], is_full=UNSET if self.has_room_for(peer) else True)
             case WantPeers(count=count):
                 authors = self._registers.authors()
                 chosen = self._swarm.rng.sample(authors, min(count, len(authors)))

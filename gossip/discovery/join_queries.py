@@ -1,6 +1,7 @@
 """The hello protocol calls that a node makes before it is a member: fetching the run spec and finding members."""
 
 from blake3 import blake3
+from msgspec import UNSET
 
 from gossamer.common.cbor import decode
 from gossamer.common.errors import GossamerError
@@ -33,10 +34,17 @@ async def fetch_spec(transport: Transport, peer: PeerId, run: bytes, *, timeout_
     return reply
 
 
-async def send_hello(transport: Transport, peer: PeerId, run: bytes, agent: str, *, limits: Limits) -> Hello:
-    """Send a hello so that ``peer`` keeps the connection open. Raises TransportError or MalformedMessage."""
+def hello_of(transport: Transport, run: bytes, agent: str, limits: Limits, first: bytes = b"") -> Hello:
     addresses = list(transport.local.addresses)[: limits.addresses_per_peer_max]
-    hello = Hello(run=run, version=PROTOCOL_VERSION, agent=agent, addresses=addresses)
+    earlier = UNSET if first in (b"", run) else first
+    return Hello(run=run, version=PROTOCOL_VERSION, agent=agent, addresses=addresses, first=earlier)
+
+
+async def send_hello(
+    transport: Transport, peer: PeerId, run: bytes, agent: str, *, limits: Limits, first: bytes = b""
+) -> Hello:
+    """Send a hello so that ``peer`` keeps the connection open. Raises TransportError or MalformedMessage."""
+    hello = hello_of(transport, run, agent, limits, first)
     return await call(transport, peer, HELLO_PROTOCOL, hello, Hello, timeout_s=limits.call_timeout_s)
 
 

@@ -7,8 +7,10 @@ from msgspec import UNSET, Meta, UnsetType
 from gossamer.gossip.messages import Address, Count, GossipMessage, Hash, Label, PeerText, Signature
 from gossamer.p2p.transport import ProtocolName
 
-PROTOCOL_VERSION = 2
+PROTOCOL_VERSION = 3
 """The number of the rules by which members merge. Neighbors must have the same."""
+OTHER_PLAN = "other-plan"
+"""Refuses the hello of a peer in another run with the same first run. The two then exchange their decisions."""
 
 HELLO_PROTOCOL = ProtocolName("/gossamer/hello/1")
 DHT_PROTOCOL = ProtocolName("/gossamer/dht/1")
@@ -21,7 +23,7 @@ LAYOUT_PROTOCOL = ProtocolName("/gossamer/layout/1")
 # --- hello: the first exchange on every connection ------------------------------------------------------------
 
 
-class Hello(GossipMessage, frozen=True):
+class Hello(GossipMessage, frozen=True, kw_only=True):
     """Sent by each side of a new connection. The reply is the other side's Hello, or a refusal.
 
     Peers of different runs disconnect.
@@ -31,10 +33,12 @@ class Hello(GossipMessage, frozen=True):
     version: Count
     agent: Label
     addresses: Annotated[list[Address], Meta(max_length=8)]
+    first: Hash | UnsetType = UNSET
+    """After a change of plan, the id of the first run."""
 
 
 class WantSpec(GossipMessage, frozen=True):
-    """Request the run spec whose canonical encoding hashes to ``run``."""
+    """Request the run spec whose canonical encoding hashes to ``run``, which may be the first run of the peer's."""
 
     run: Hash
 

@@ -10,18 +10,23 @@ from dataclasses import dataclass, replace
 from functools import cached_property
 from typing import NamedTuple
 
+from blake3 import blake3
+
 from gossamer.common.cbor import encode
 from gossamer.common.errors import GossamerError
 from gossamer.gossip.stewards.messages import (
     APPOINTMENTS_MAX,
+    Announcement,
     Appoint,
     BlockPeers,
     CancelRollBack,
+    ChangePlan,
     Choice,
     Decision,
     DecisionClaim,
     EndRun,
     LimitPace,
+    OfOneRun,
     RollBack,
 )
 from gossamer.p2p.identity.keys import Signer
@@ -34,7 +39,7 @@ class ForgedDecision(GossamerError):
     """A decision was not signed for this run by the steward that it names."""
 
 
-class InForce[C: (BlockPeers, EndRun, RollBack, CancelRollBack, LimitPace)](NamedTuple):
+class InForce[C: Choice](NamedTuple):
     choice: C
     decision: Decision
 
@@ -43,9 +48,13 @@ class InForce[C: (BlockPeers, EndRun, RollBack, CancelRollBack, LimitPace)](Name
 class Decisions:
     run: bytes
     named: tuple[str, ...]
-    """The stewards that the spec names. A run without any has no decisions."""
+    """The stewards that the spec names."""
     entries: tuple[Decision, ...] = ()
     """Oldest first."""
+    first: bytes = b""
+    """After a change of plan, the id of the first run."""
+    founder: str = ""
+    """Only in a run without stewards."""
 
     @cached_property
     def stewards(self) -> tuple[PeerId, ...]:
@@ -67,9 +76,12 @@ class Decisions:
     def rollback(self) -> InForce[RollBack] | None:
         return self.latest(RollBack)
 
-    def latest[C: (BlockPeers, EndRun, RollBack, CancelRollBack, LimitPace)](
-        self, kind: type[C]
-    ) -> InForce[C] | None:
+    @property
+    def lasting(self) -> tuple[Decision, ...]:
+        """The entries that also hold after a change of plan."""
+        return tuple(each for each in self.entries if not isinstance(each.choice, OfOneRun))
+
+    def latest[C: Choice](self, kind: type[C]) -> InForce[C] | None:
         for decision in self.entries:
             if isinstance(decision.choice, kind):
                 return InForce(decision.choice, decision)
@@ -82,9 +94,12 @@ class Decisions:
         latest: dict[type, Decision] = {}
         for decision in sorted({*self.entries, *decisions}, key=_order):
             choice = decision.choice
-            if decision.steward not in stewards:
+            is_founders = decision.steward == self.founder and isinstance(choice, Announcement)
+            if decision.steward not in stewards and not is_founders:
                 continue
-            if not isinstance(choice, Appoint):
+            if isinstance(choice, ChangePlan):
+                latest[ChangePlan] = max(decision, latest.get(ChangePlan, decision), key=_plan_order)
+            elif not isinstance(choice, Appoint):
                 latest[RollBack if isinstance(choice, CancelRollBack) else type(choice)] = decision
             elif choice.peer not in stewards and len(appointments) < APPOINTMENTS_MAX:
                 stewards.add(choice.peer)
@@ -121,8 +136,14 @@ class Decisions:
         )
 
     def _claim(self, steward: str, number: int, at_ms: int, choice: Choice) -> bytes:
-        return encode(DecisionClaim(run=self.run, steward=steward, number=number, at_ms=at_ms, choice=choice))
+        run = self.run if isinstance(choice, OfOneRun) else self.first or self.run
+        return encode(DecisionClaim(run=run, steward=steward, number=number, at_ms=at_ms, choice=choice))
 
 
 def _order(decision: Decision) -> tuple[int, bytes]:
     return decision.number, decision.signature
+
+
+def _plan_order(decision: Decision) -> tuple[int, bytes]:
+    assert isinstance(decision.choice, ChangePlan)
+    return decision.choice.rank, blake3(decision.choice.spec).digest()

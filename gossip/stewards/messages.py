@@ -9,6 +9,8 @@ from gossamer.p2p.transport import ProtocolName
 
 DECISIONS_PROTOCOL = ProtocolName("/gossamer/decisions/1")
 APPOINTMENTS_MAX = 16
+NOTICE_CHARS_MAX = 280
+HOLD_S = 600.0
 
 
 # --- stewards' decisions --------------------------------------------------------------------------------------
@@ -57,7 +59,31 @@ class LimitPace(GossipMessage, frozen=True):
     points_per_day: Count
 
 
-Choice = Appoint | BlockPeers | EndRun | RollBack | CancelRollBack | LimitPace
+class ChangePlan(GossipMessage, frozen=True):
+    """Names the run in which this one goes on. Of several, the one with the highest rank and spec hash holds."""
+
+    rank: Count
+    spec: Annotated[bytes, Meta(max_length=64 << 10)]
+    """The successor's canonical spec."""
+
+
+class HoldMerges(GossipMessage, frozen=True):
+    """Precedes a change of plan. No scheduled merge begins for ``HOLD_S``, so that all have the same last one."""
+
+
+class Notice(GossipMessage, frozen=True):
+    """A line for all members to read. An empty one withdraws the last."""
+
+    text: Annotated[str, Meta(max_length=NOTICE_CHARS_MAX)]
+
+
+Choice = (
+    Appoint | BlockPeers | EndRun | RollBack | CancelRollBack | LimitPace | HoldMerges | ChangePlan | Notice
+)
+OfOneRun = RollBack | CancelRollBack | LimitPace | HoldMerges
+"""These concern merges, so they end with a change of plan. The others are signed for the first run, and last."""
+Announcement = HoldMerges | ChangePlan | Notice
+"""No record holds these. The founder of a run without stewards may sign them too."""
 
 
 class Decision(GossipMessage, frozen=True):
@@ -82,11 +108,13 @@ class DecisionClaim(GossipMessage, frozen=True):
     choice: Choice
 
 
-DecisionList = Annotated[tuple[Decision, ...], Meta(max_length=APPOINTMENTS_MAX + 4)]
+DecisionList = Annotated[tuple[Decision, ...], Meta(max_length=APPOINTMENTS_MAX + 7)]
 """The appointments, and one decision of each other kind."""
 
 
-class KnownDecisions(GossipMessage, frozen=True):
+class KnownDecisions(GossipMessage, frozen=True, kw_only=True):
     """The decisions in force, as far as the sender knows. Answered by KnownDecisions."""
 
     decisions: DecisionList
+    run: Hash | UnsetType = UNSET
+    """The sender's run, which may be an earlier or a later one than the receiver's."""

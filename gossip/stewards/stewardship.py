@@ -7,6 +7,7 @@ what the other side knows, so a steward need not stay online.
 import contextlib
 import math
 from collections.abc import Callable, Iterable
+from dataclasses import replace
 
 import trio
 
@@ -16,8 +17,17 @@ from gossamer.gossip.membership.states import STUCK
 from gossamer.gossip.membership.swarm import Swarm
 from gossamer.gossip.notifier import ChangeNotifier
 from gossamer.gossip.stewards.decisions import Decisions, ForgedDecision
-from gossamer.gossip.stewards.messages import DECISIONS_PROTOCOL, Choice, Decision, KnownDecisions, LimitPace
+from gossamer.gossip.stewards.messages import (
+    DECISIONS_PROTOCOL,
+    HOLD_S,
+    Choice,
+    Decision,
+    HoldMerges,
+    KnownDecisions,
+    LimitPace,
+)
 from gossamer.gossip.stored_file import SEALED_CBOR, StoredFile
+from gossamer.p2p.identity.keys import Signer
 from gossamer.p2p.transport import PeerId
 
 FILE = StoredFile("decisions", KnownDecisions, SEALED_CBOR)
@@ -27,21 +37,35 @@ SEND_TIMEOUT_S = 1.0
 DAY_S = 86_400
 
 
+async def load_decisions(disk: Disk, none: Decisions) -> Decisions:
+    """Return the stored decisions of the run for which ``none`` is the empty set."""
+    stored = await FILE.load(disk, warning="the stored decisions of the stewards are damaged")
+    return none.including(stored.decisions if stored else ())
+
+
+def with_received(known: Decisions, message: KnownDecisions, signer: Signer) -> Decisions:
+    """Return ``known`` with those decisions of a peer that apply to this run. Raises ForgedDecision."""
+    theirs = replace(known, entries=message.decisions)
+    return known.verified(theirs.entries if message.run == known.run else theirs.lasting, signer)
+
+
 class Stewardship:
-    """``named`` are the stewards in the spec. Without any, this does nothing."""
+    """``known`` is the run's empty set of decisions. If nobody may sign any, this does nothing."""
 
     def __init__(
-        self, swarm: Swarm, disk: Disk, *, named: Iterable[str], wall_time_s: Callable[[], float]
+        self, swarm: Swarm, disk: Disk, known: Decisions, *, wall_time_s: Callable[[], float]
     ) -> None:
         self._swarm = swarm
         self._disk = disk
         self._wall_time_s = wall_time_s
-        self.known = self._saved = self._announced = Decisions(swarm.run, tuple(named))
+        self.known = self.saved = self._announced = known
         self._learned_s: dict[Decision, float] = {}
         self._sent: dict[PeerId, Decisions] = {}
         self._saving = trio.Lock()
         self._nursery: trio.Nursery | None = None
         self._learned = ChangeNotifier()
+        self.stored = ChangeNotifier()
+        """Notified whenever ``saved`` has changed."""
         self.on_change: Callable[[Decisions], None] = lambda before: None
         """Puts changed decisions into effect. It must not block."""
 
@@ -52,6 +76,10 @@ class Stewardship:
     @property
     def is_steward(self) -> bool:
         return self._swarm.local in self.known.stewards
+
+    @property
+    def may_announce(self) -> bool:
+        return self.is_steward or self._swarm.local == self.known.founder
 
     @property
     def is_blocked(self) -> bool:
@@ -69,8 +97,8 @@ class Stewardship:
     # --- deciding and learning --------------------------------------------------------------------------------
 
     def decide(self, choice: Choice) -> None:
-        """Sign a decision. This node must be a steward."""
-        assert self.is_steward
+        """Sign a decision. This node must be entitled to it."""
+        assert self.may_announce
         self._adopt(self.known.deciding(choice, self._swarm.signer, self._wall_time_s()))
 
     def learn(self, decisions: Iterable[Decision]) -> None:
@@ -97,6 +125,11 @@ class Stewardship:
             return math.inf
         return max(0.0, (end.choice.in_ms or 0) / 1000 - self.age_s(end.decision))
 
+    @property
+    def holds_merges(self) -> bool:
+        hold = self.known.latest(HoldMerges)
+        return hold is not None and self.age_s(hold.decision) < HOLD_S
+
     def point_max(self, points: int, ahead_s: float = 0.0) -> float:
         """Return the highest merge point that the run may have reached in ``ahead_s``. ``points`` is the last one."""
         left_s = self.ends_in_s() - ahead_s
@@ -112,13 +145,12 @@ class Stewardship:
     # --- storing and spreading --------------------------------------------------------------------------------
 
     async def load(self) -> None:
-        if self.has_stewards:
-            stored = await FILE.load(self._disk, warning="the stored decisions of the stewards are damaged")
-            self._adopt(self.known.including(stored.decisions if stored else ()))
-            self._saved = self.known
+        if self.has_stewards or self.known.founder:
+            self._adopt(await load_decisions(self._disk, self.known))
+            self.saved = self.known
 
     async def run(self) -> None:
-        if not self.has_stewards:
+        if not (self.has_stewards or self.known.founder):
             return
         self._swarm.serve(DECISIONS_PROTOCOL, KnownDecisions, self._answer)
         async with trio.open_nursery() as self._nursery:
@@ -137,9 +169,10 @@ class Stewardship:
             before, self._announced = self._announced, self.known
             self.on_change(before)
         async with self._saving:
-            if (known := self.known) is not self._saved:
+            if (known := self.known) is not self.saved:
                 await FILE.write(self._disk, KnownDecisions(decisions=known.entries))
-                self._saved = known
+                self.saved = known
+                self.stored.notify()
 
     async def _send_to_all(self, nursery: trio.Nursery) -> None:
         """Peers of other runs may be connected too. A blocked member completes no handshake, but is told."""
@@ -156,24 +189,30 @@ class Stewardship:
                 await end.wait()
 
     async def _send_to(self, peer: PeerId, end: trio.Event) -> None:
-        request = KnownDecisions(decisions=self.known.entries)
+        await self.exchange(peer)
+        end.set()
+
+    async def exchange(self, peer: PeerId) -> None:
+        """Send ``peer`` the known decisions, and learn its own."""
         try:
-            reply = await self._swarm.call(peer, DECISIONS_PROTOCOL, request, KnownDecisions)
+            reply = await self._swarm.call(peer, DECISIONS_PROTOCOL, self._message(), KnownDecisions)
         except MalformedMessage as error:
             self._swarm.report(peer, "malformed", error.what)
         except GossamerError:
             self._sent.pop(peer, None)
         else:
             self._learn_from(peer, reply)
-        end.set()
 
     async def _answer(self, peer: PeerId, request: KnownDecisions) -> KnownDecisions:
         if not self._swarm.reputation.is_banned(peer):
             self._learn_from(peer, request)
-        return KnownDecisions(decisions=self.known.entries)
+        return self._message()
+
+    def _message(self) -> KnownDecisions:
+        return KnownDecisions(decisions=self.known.entries, run=self.known.run)
 
     def _learn_from(self, peer: PeerId, message: KnownDecisions) -> None:
         try:
-            self.learn(message.decisions)
+            self._adopt(with_received(self.known, message, self._swarm.signer))
         except ForgedDecision as error:
             self._swarm.report(peer, "signature", error.what)

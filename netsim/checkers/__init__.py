@@ -3,6 +3,7 @@
 from gossamer.netsim.checkers.base import Checker, MachineView, ReportFailure, WorldView
 from gossamer.netsim.checkers.bounds import Bounded, Leaks, task_census
 from gossamer.netsim.checkers.branches import Combinations, ForkChoice
+from gossamer.netsim.checkers.by_run import ByRun
 from gossamer.netsim.checkers.conservation import Conservation
 from gossamer.netsim.checkers.contributions import ContributionLog
 from gossamer.netsim.checkers.departures import Departures
@@ -22,7 +23,16 @@ from gossamer.netsim.checkers.updates import ExactUpdates
 from gossamer.netsim.checkers.weights import Finite, Hashes
 from gossamer.netsim.world.marks import MarkRegistry
 
-__all__ = ["Checker", "MachineView", "ReportFailure", "WorldView", "build", "task_census"]
+__all__ = ["Checker", "MachineView", "ReportFailure", "WorldView", "build", "build_by_run", "task_census"]
+
+
+def build_by_run(
+    world: WorldView, report: ReportFailure, marks: MarkRegistry | None = None, healing_s_max: float = 0.0
+) -> list[Checker]:
+    """Like ``build``, for a world whose plan may change."""
+    return [
+        ByRun(world, report, lambda run: build(run, report, marks and marks.in_run(run.spec), healing_s_max))
+    ]
 
 
 def build(

@@ -57,6 +57,10 @@ class MachineView(Protocol):
         """The time that its work takes at a slowness of 1."""
 
     @property
+    def spec(self) -> RunSpec:
+        """The run that it is in."""
+
+    @property
     def weights_node(self) -> WeightsNode | None:
         """The running node, if the run is in weights mode."""
 

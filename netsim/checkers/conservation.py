@@ -16,7 +16,7 @@ from gossamer.gossip.merge.rules.record import genesis_hash
 from gossamer.netsim.checkers.base import BaseChecker, MachineView, ReportFailure, WorldView
 from gossamer.netsim.checkers.contributions import Values
 from gossamer.netsim.checkers.merged_steps import Input, MergedSteps
-from gossamer.netsim.world.marks import MARK, MarkRegistry, Steps
+from gossamer.netsim.world.marks import MARK, UNUSED, MarkRegistry, Steps
 from gossamer.netsim.world.trainer import trainer_of
 from gossamer.node.weights.merging.host import Adoption
 from gossamer.node.weights.merging.values import PendingContribution
@@ -257,6 +257,8 @@ class Conservation(BaseChecker):
         errors = np.array(self._possible_errors(member, node, partition, latest))
         error = errors[np.abs(progress - unmerged - errors).sum(axis=1).argmin()]
         surplus = progress - unmerged - error
+        if self.world.spec.follows:
+            surplus[self._registry.authors[marks] == UNUSED] = 0.0
         is_lost, is_repeated = surplus < -ROUNDING, surplus > ROUNDING
         self.lost[marks[is_lost]] = self.repeated[marks[is_repeated]] = True
         if latest is not None:

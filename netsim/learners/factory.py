@@ -37,7 +37,7 @@ def learner_factory(scenario: Scenario, seed: int, marks: MarkRegistry | None = 
 
 
 def _quadratic_learners(scenario: Scenario, marks: MarkRegistry | None) -> LearnerFactory:
-    learner, spec = scenario.learner, scenario.run
+    learner = scenario.learner
     problem = QuadraticProblem(
         dimension=learner.dimension,
         noise=learner.noise,
@@ -45,14 +45,15 @@ def _quadratic_learners(scenario: Scenario, marks: MarkRegistry | None) -> Learn
         learning_rate=learner.learning_rate,
         optimizer_bytes=MUON_BYTES if scenario.model_values else 0,
     )
-    run = run_id(spec)
+    run = run_id(scenario.run)
 
     def build(machine: SimMachine) -> Learner:
         part = (machine.number + 1, scenario.nodes)
+        spec = machine.spec
         built = (
             Quadratic(spec, problem, run=run, peer=machine.peer, part=part)
             if marks is None
-            else MarkingQuadratic(spec, problem, marks, run=run, peer=machine.peer, part=part)
+            else MarkingQuadratic(spec, problem, marks.in_run(spec), run=run, peer=machine.peer, part=part)
         )
         if scenario.jobs:
             built.read_data(machine.peer)

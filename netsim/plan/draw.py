@@ -22,6 +22,7 @@ from gossamer.netsim.plan.shifts import QuietPeriod, Shift, draw_day, is_idle, q
 from gossamer.netsim.scenario import Fault, Range, Scenario
 from gossamer.netsim.world.attackers import ATTACKERS
 from gossamer.netsim.world.links import LinkModel
+from gossamer.netsim.world.world import SIGNERS
 from gossamer.training.spec.sections import Init, MergeSpec, OuterSpec
 
 
@@ -65,6 +66,8 @@ class SeedPlan:
     late_joins_s: dict[int, float]
     founder_leaves_s: float | None = None
     outage: Outage | None = None
+    changes_s: tuple[float, ...] = ()
+    """The founder changes the plan at the first opportunity after each of these times."""
 
     def with_outage(self, outage: Outage) -> SeedPlan:
         return dataclasses.replace(
@@ -100,6 +103,8 @@ class SeedPlan:
         run = replace(
             run, outer=self.outer or run.outer, init=self.init or run.init, merge=self.merge or run.merge
         )
+        if self.changes_s and not run.stewards:
+            run = replace(run, founder=SIGNERS[scenario.machines.signatures](self.seed, 0).peer)
         duration_s = scenario.duration_s + (self.outage.for_s if self.outage else 0.0)
         return replace(scenario, run=run, nodes=len(self.routers), duration_s=duration_s)
 
@@ -114,6 +119,8 @@ class SeedPlan:
             run["swarm"] = {"routers": list(self.routers), "late": list(self.late_joins_s)}
         if self.founder_leaves_s is not None:
             run["founder_leaves_s"] = round(self.founder_leaves_s)
+        if self.changes_s:
+            run["changes_s"] = list(map(round, self.changes_s))
         if self.outage is not None:
             run["all_off"] = {"at_s": self.outage.at_s, "for_s": round(self.outage.for_s)}
         return {
@@ -207,9 +214,15 @@ def plan(scenario: Scenario, seed: int) -> SeedPlan:
         routers=routers,
         late_joins_s=late_joins_s,
         founder_leaves_s=draw_founders_exit(scenario, calm_at_s, generator(seed, "founder")),
+        changes_s=_changes(scenario, calm_at_s, generator(seed, "changes")),
     )
     outage = draw_outage(scenario, calm_at_s, generator(seed, "outage"))
     return drawn.with_outage(outage) if outage else drawn
+
+
+def _changes(scenario: Scenario, calm_at_s: float, rng: random.Random) -> tuple[float, ...]:
+    count = rng.choice((1, 2)) if rng.random() < scenario.members.changes_plan else 0
+    return tuple(sorted(rng.uniform(0, 0.6 * calm_at_s) for _ in range(count)))
 
 
 def _shifts(scenario: Scenario, seed: int, until_s: float) -> Iterator[Shift]:

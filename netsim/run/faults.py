@@ -12,6 +12,7 @@ import zlib
 from collections.abc import Callable, Iterator, Sequence
 
 import trio
+from msgspec.structs import replace
 
 from gossamer.common.errors import GossamerError
 from gossamer.netsim.plan.draw import ScheduledFault, SeedPlan, generator, hardware, sample_range
@@ -44,14 +45,29 @@ from gossamer.netsim.world.attackers import ATTACKERS
 from gossamer.netsim.world.circuits import Route
 from gossamer.netsim.world.crash_injection import at_operation
 from gossamer.netsim.world.links import PartOf
+from gossamer.netsim.world.moving import change
 from gossamer.netsim.world.world import SimMachine, World
+from gossamer.node.planning.remaining_run import with_steps
+from gossamer.node.weights.mode import WeightsNode
 from gossamer.p2p.transport import PeerId
+from gossamer.training.spec.run_spec import RunSpec
+from gossamer.training.spec.sections import with_learning_rate
 
 RecordEvent = Callable[[str, Sequence[int], str, float | None], None]
 """Records an event, given its kind, machines, detail and end time."""
 type Degradation = Slow | Throttle | SlowUplink | DiskFull | DiskSlow
 """A fault that degrades a machine's hardware while it lasts."""
 JOINED_POLL_S = 30.0
+MOVE_S = 60.0
+"""A change of plan counts as a fault for this long."""
+
+
+async def _try_change(node: WeightsNode) -> None:
+    def edit(spec: RunSpec) -> RunSpec:
+        slower = with_learning_rate(spec.optimizer, spec.optimizer.learning_rate / 2)
+        return with_steps(replace(spec, optimizer=slower), spec.train.steps + spec.exchange.every_steps)
+
+    await change(node, edit)
 
 
 class FaultInjector:
@@ -94,6 +110,8 @@ class FaultInjector:
                     nursery.start_soon(self._work_shifts, machine, shifts)
             if self._plan.founder_leaves_s is not None:
                 nursery.start_soon(self._lose_founder, self._plan.founder_leaves_s)
+            if self._plan.changes_s:
+                nursery.start_soon(self._change_plan)
             if self._plan.churn_per_hour:
                 nursery.start_soon(self._churn, nursery)
 
@@ -168,6 +186,15 @@ class FaultInjector:
         founder.retired = True
         with self._fault_active():
             await self._end(founder, how)
+
+    async def _change_plan(self) -> None:
+        for at_s in self._plan.changes_s:
+            await trio.sleep_until(at_s)
+            while not await self._world.as_process(0, _try_change):  # noqa: ASYNC110
+                await trio.sleep(JOINED_POLL_S)
+            self._record_event("phase", [0], "the founder has changed the plan", None)
+            with self._fault_active():
+                await trio.sleep(MOVE_S)
 
     async def _churn(self, nursery: trio.Nursery) -> None:
         rng = generator(self._seed, "churn-times")

@@ -131,6 +131,12 @@ class SimDisk:
         self._views: Counter[str] = Counter()
         self._scanned_until_s: dict[str, float] = {}
 
+    def empty(self) -> SimDisk:
+        """Return another folder on the same hardware."""
+        disk = SimDisk(capacity_bytes=self.capacity_bytes, rng=self._rng, windows_rules=self.windows_rules)
+        disk.scale, disk.operation_s, disk.bytes_per_s = self.scale, self.operation_s, self.bytes_per_s
+        return disk
+
     @property
     def used_bytes(self) -> int:
         return self._used_bytes

@@ -4,6 +4,7 @@ These weights start at zero, and no gradient moves them. Averaging shrinks a mar
 A step sets its mark in every partition. Partitions that are too small for all marks share them within their shard.
 """
 
+import copy
 import itertools
 from collections.abc import Sequence
 
@@ -14,6 +15,7 @@ from torch import Tensor
 from gossamer.common.errors import GossamerError
 from gossamer.training.kernels import BLOCK
 from gossamer.training.outer.partitions import Partitions
+from gossamer.training.spec.run_spec import RunSpec, run_id
 
 MARK = 2.0**-16
 """Too small to affect the loss or the defenses."""
@@ -50,6 +52,14 @@ class MarkRegistry:
         """The machine that has set each mark."""
         self._blocks = iter(range(0, count - BLOCK + 1, BLOCK))
         self._next: dict[int, int] = {}
+        self._later: dict[bytes, MarkRegistry] = {}
+
+    def in_run(self, spec: RunSpec) -> MarkRegistry:
+        """Return the registry of the steps in one run. After a change of plan, earlier marks have no author."""
+        if spec.follows and run_id(spec) not in self._later:
+            later = self._later[run_id(spec)] = copy.copy(self)
+            later.authors, later._next = np.full(len(self.authors), UNUSED), {}
+        return self._later.get(run_id(spec), self)
 
     def assign(self, machine: int) -> int:
         """Return the index of an unused mark. Raises GossamerError if there is none."""

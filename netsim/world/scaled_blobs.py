@@ -92,6 +92,14 @@ class ScaledStore(BlobStore):
         return _padded_digest(stored, chunk_size(ref, index))
 
 
+def store_on(disk: Disk, scale: Scale, quota_bytes: int) -> BlobStore:
+    return (
+        ScaledStore(disk, scale, quota_bytes=quota_bytes)
+        if scale.enlarges
+        else BlobStore(disk, quota_bytes=quota_bytes)
+    )
+
+
 class _Padded:
     """A writable buffer of ``size`` bytes, of which only the first, its ``content``, are kept."""
 

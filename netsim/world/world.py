@@ -3,7 +3,7 @@
 import contextlib
 import random
 import time
-from collections.abc import AsyncIterator, Callable, Collection, Iterator, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iterator, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import Any, Protocol, cast
@@ -13,16 +13,21 @@ import trio
 from blake3 import blake3
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
+from gossamer.common.errors import GossamerError
 from gossamer.common.limits import DEFAULT_LIMITS, Limits
 from gossamer.common.size_policy import UNSCALED, Scale, SizePolicy
+from gossamer.gossip.blobs.server import BlobServer
 from gossamer.gossip.disk import Disk
+from gossamer.gossip.stewards.stewardship import FILE as DECISIONS
 from gossamer.netsim.world.compute import SimCompute
 from gossamer.netsim.world.determinism import frozen
 from gossamer.netsim.world.disk import SimDisk, real_disk_bytes
+from gossamer.netsim.world.moving import initial_weights, moved
 from gossamer.netsim.world.network import HOME_LINK, LinkModel, SimNetwork, address_of, open_sim_network
-from gossamer.netsim.world.scaled_blobs import ScaledDownload, ScaledStore
+from gossamer.netsim.world.scaled_blobs import ScaledDownload, store_on
 from gossamer.netsim.world.signer import StubSigner, machine_peer, world_key
 from gossamer.netsim.world.trainer import SimLauncher, SimTrainer, trainer_of
+from gossamer.node.changes.entering import decided_successor
 from gossamer.node.costs import Costs
 from gossamer.node.factory import build_node
 from gossamer.node.home.config import MeasuredLoss
@@ -63,6 +68,10 @@ class SimMachine:
     disk: SimDisk
     compute: SimCompute
     costs: Costs
+    spec: RunSpec
+    """The run that it is in, which follows the changes of plan."""
+    start: torch.Tensor | None = None
+    """The initial weights of a run that follows one."""
     trains: bool = True
     """False for a keeper, as with ``--no-train``."""
     hours: Hours | None = None
@@ -81,6 +90,7 @@ class SimMachine:
     node: Node[Mode] | None = None
     process: trio.CancelScope | None = None
     """Cancels the process, or the wait before its next restart."""
+    command: trio.CancelScope = field(default_factory=trio.CancelScope)
     stopping: bool = False
     """Whether the running process was asked to stop."""
     supervised: bool = False
@@ -175,6 +185,8 @@ class World:
         """When the last fault ended, or None while a fault is active."""
         self.measures: Collection[MeasuredLoss] = ("own", "merged")
         """The ``measure`` setting of nodes that start from now on. The held-out curve is off by default."""
+        self.reload_s = RESTART_S
+        """How long a node loads its model after a change of plan."""
         self._nursery = nursery
         self._learners = learners
         self._signer = signer
@@ -200,6 +212,7 @@ class World:
             disk=disk,
             compute=compute or SimCompute(),
             costs=costs or Costs(),
+            spec=self.spec,
             trains=trains,
         )
         machine.ended.set()
@@ -259,9 +272,15 @@ class World:
 
     def _launcher(self, machine: SimMachine, node: WeightsNode) -> SimLauncher:
         if machine.launcher is None:
-            machine.launcher = SimLauncher(trainer_of(node), cast(Learner, self._learners(machine)).save())
+            machine.launcher = SimLauncher(trainer_of(node), self._learner(machine).save())
             self._nursery.start_soon(self._supervise_trainer, machine, node.mode, machine.launcher)
         return machine.launcher
+
+    def _learner(self, machine: SimMachine) -> Any:
+        learner = cast(Learner, self._learners(machine))
+        if machine.start is not None:
+            learner.write(machine.start)
+        return learner
 
     async def _supervise_trainer(self, machine: SimMachine, mode: WeightsMode, launcher: SimLauncher) -> None:
         with launcher.scope, contextlib.suppress(TrainerGone):
@@ -269,6 +288,16 @@ class World:
         if machine.launcher is launcher and machine.process is not None:
             machine.process.cancel()  # The node gives up and exits. It is started again if it is wanted.
             self._on_process_exit(machine, "interrupted")
+
+    async def as_process(self, number: int, command: Callable[[WeightsNode], Awaitable[object]]) -> bool:
+        """Run a user's command in the machine's node. Return False if it is refused, or if the process ends first."""
+        machine = self.machines[number]
+        if (node := machine.weights_node) is None or machine.sleep is not None:
+            return False
+        with contextlib.suppress(GossamerError, OSError), trio.CancelScope() as machine.command:
+            await command(node)
+            return True
+        return False
 
     def power_cut(self, number: int) -> None:
         """Cut the machine's power. Peers find out through a timeout, and unsynced writes may be lost."""
@@ -326,6 +355,7 @@ class World:
             observer.stopped(machine, how)
         if machine.launcher is not None:
             machine.launcher.scope.cancel()
+        machine.command.cancel()
         machine.node = machine.launcher = None
 
     async def _supervise(self, machine: SimMachine) -> None:
@@ -335,6 +365,7 @@ class World:
             machine.ended = trio.Event()
             with trio.CancelScope() as machine.process:
                 try:
+                    await self._follow_plan(machine)
                     state = await begin_incarnation(machine.disk, wall_time_s=trio.current_time())
                 except OSError:
                     pass
@@ -346,11 +377,20 @@ class World:
             machine.ended.set()
         machine.supervised = False
 
+    async def _follow_plan(self, machine: SimMachine) -> None:
+        has_plan = b"ChangePlan" in (
+            machine.disk.peek(DECISIONS.path) or b""
+        )  # Other starts take no operation.
+        if has_plan and (successor := await decided_successor(machine.disk, machine.spec)):
+            disk = await moved(machine.disk, self._learner(machine), machine.peer, successor)
+            disk.capacity_bytes, disk.operation_s = machine.disk.capacity_bytes, machine.disk.operation_s
+            machine.disk, machine.spec, machine.start = disk, successor, None
+
     async def _run_incarnation(self, machine: SimMachine, state: NodeState) -> None:
         machine.stopping = False
         try:
             await self._run(machine, state)
-            if machine.node is not None and not machine.stopping:
+            if machine.node is not None and not (machine.stopping or machine.node.contact.is_following):
                 raise RuntimeError("the node stopped without being asked to")
         except Exception as error:
             if self._failed is None:
@@ -386,8 +426,12 @@ class World:
                 trains=machine.trains,
                 hours=machine.hours,
             )
+            blobs = open_blobs(runtime.transport, runtime.disk, options)
+            blobs.store = store_on(runtime.disk, self.scale, options.store_bytes_max)
+            if machine.spec.follows and not await self._load_start(machine, runtime, blobs):
+                return
             paused = await starts_paused(runtime, options)
-            machine.node = self._build(machine, runtime, options, state, paused)
+            machine.node = self._build(machine, runtime, options, state, paused, blobs)
             if machine.trains and (paused or machine.hours) and machine.weights_node is not None:
                 self._launcher(machine, machine.weights_node)
             if machine.corrupt is not None:
@@ -397,10 +441,31 @@ class World:
             machine.started.set()
             await machine.node.run()
 
+    async def _load_start(self, machine: SimMachine, runtime: Runtime, blobs: BlobServer) -> bool:
+        """Return False if the plan has changed again."""
+        await blobs.store.load()
+        blobs.serve()
+        with trio.CancelScope() as starting:
+            if machine.start is None:
+                await trio.sleep(self.reload_s)
+            if machine.trains:
+                learner = self._learner(machine)
+                limits = self.network.limits
+                machine.start = await initial_weights(
+                    runtime, machine.disk, blobs.store, learner, starting.cancel, limits
+                )
+        return not starting.cancel_called
+
     def _build(
-        self, machine: SimMachine, runtime: Runtime, options: NodeOptions, state: NodeState, paused: bool
+        self,
+        machine: SimMachine,
+        runtime: Runtime,
+        options: NodeOptions,
+        state: NodeState,
+        paused: bool,
+        blobs: BlobServer,
     ) -> Node[Mode]:
-        learner: Any = self._learners(machine)
+        learner = self._learner(machine)
         if isinstance(learner, AdapterLearner):
             assert isinstance(learner.gradients, SubspaceTrainer)
             trainer = SimTrainer(learner.gradients, machine.compute, machine.costs, paused=paused)
@@ -411,13 +476,10 @@ class World:
                 learner, machine.compute, machine.costs, runs_ahead=machine.runs_ahead, paused=paused
             )
             learner.size = machine.size_policy(learner.layout.total, self.scale)
-        blobs = open_blobs(runtime.transport, runtime.disk, options)
-        if self.scale.enlarges:
-            blobs.store = ScaledStore(runtime.disk, self.scale, quota_bytes=options.store_bytes_max)
         node = build_node(
             runtime,
             options,
-            spec=self.spec,
+            spec=machine.spec,
             state=state,
             learner=learner,
             eligible=lambda peer: self._eligible is None or self._eligible(machine.peer, peer),
@@ -451,9 +513,9 @@ def text_learners(spec: RunSpec, corpus: Corpus, *, machines: int) -> LearnerFac
 
     def build(machine: SimMachine) -> Learner:
         return Trainer.build(
-            spec,
+            machine.spec if machine.spec.follows else spec,
             corpus,
-            run=run_id(spec),
+            run=run_id(machine.spec if machine.spec.follows else spec),
             peer=machine.peer,
             part=(machine.number % machines + 1, machines),
             device="cpu",

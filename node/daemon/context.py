@@ -24,6 +24,7 @@ from gossamer.gossip.discovery.address_book import AddressBook, check_address
 from gossamer.gossip.discovery.own_addresses import OwnAddresses
 from gossamer.gossip.discovery.public.relay_watch import RelayWatch
 from gossamer.gossip.discovery.public.relays import PublicRelays, relays_in
+from gossamer.gossip.stewards.stewardship import load_decisions
 from gossamer.node.daemon.access import check_may_be_listed, check_unlisted, load_swarm_key
 from gossamer.node.daemon.control.socket import serve_control
 from gossamer.node.daemon.dashboard.local_node import LocalNodeSource
@@ -43,6 +44,7 @@ from gossamer.node.home.config import NodeConfig
 from gossamer.node.home.disk import LocalDisk
 from gossamer.node.home.folder import SPEC_FILE, Home
 from gossamer.node.peers.joining import SpecFetcher
+from gossamer.node.rules.following import later_plan, no_decisions
 from gossamer.node.runs.past_runs import past_run
 from gossamer.node.version import VERSION
 from gossamer.p2p.identity.keys import Identity
@@ -162,6 +164,8 @@ async def open_daemon_context(
             services.start_soon(settings.run)
             await ports.save(state, transport.listening)
             startup.peer, startup.run_id = identity.peer, run
+            if spec is None and not start.ticket:  # Only a member can exchange a ticket for the key.
+                spec = await _stored_spec(home, run)
             startup.transport, startup.spec, startup.bootstrap = transport, spec, bootstrap
             # A user who sets ``announce`` wants no other address guessed.
             addresses = OwnAddresses(transport, () if config.announce else transport.listening)
@@ -173,7 +177,7 @@ async def open_daemon_context(
             relays = PublicRelays(
                 transport,
                 addresses,
-                run=run,
+                run=startup.first_run_id,
                 disk=state,
                 rng=random.Random(),
                 dht_peers=start.public_bootstrap,
@@ -201,9 +205,7 @@ async def open_daemon_context(
                 metrics = await sockets.enter_async_context(await listen_for_metrics(config.metrics_listen))
             found = None
             if config.lan and not start.ticket:  # Announcements are hidden under the swarm key.
-                found = _start_lan_search(services, run, transport, startup.swarm_key)
-            if spec is None and not start.ticket:  # Only a member can exchange a ticket for the key.
-                spec = await _stored_spec(home, run)
+                found = _start_lan_search(services, startup.first_run_id, transport, startup.swarm_key)
             if spec is None:
                 newcomer = SpecFetcher(
                     run=run, transport=transport, signer=identity, limits=limits, wall_time_s=wall_time_s
@@ -222,17 +224,19 @@ async def open_daemon_context(
                     raise
                 bootstrap = list(dict.fromkeys([*bootstrap, spec_source]))
             if config.lan and found is None:
-                found = _start_lan_search(services, run, transport, startup.swarm_key)
+                found = _start_lan_search(services, startup.first_run_id, transport, startup.swarm_key)
             # Until now only addresses that the user gave, or that lead to the run they named, were dialled.
             transport.relay_access.may_contact = relays.may_contact
             check_startable(spec)
             check_may_be_listed(spec, config)
             check_spec(spec)
-            startup.spec = spec
+            startup.spec, disk = spec, LocalDisk(home.run_folder(run))
+            if later_plan(spec, await load_decisions(disk, no_decisions(spec))):
+                startup.follow_plan()
+                await trio.sleep_forever()
             _announce_run(spec)
-            disk = LocalDisk(home.run_folder(run))
             await disk.write_atomic(SPEC_FILE, canonical_bytes(spec))
-            with _as_last_run(home, run):
+            with _as_last_run(home, run, may_return=not spec.follows):
                 yield DaemonContext(
                     start=start,
                     settings=settings,
@@ -280,9 +284,9 @@ def _announce_run(spec: RunSpec) -> None:
 
 
 @contextlib.contextmanager
-def _as_last_run(home: Home, run: bytes) -> Iterator[None]:
+def _as_last_run(home: Home, run: bytes, *, may_return: bool) -> Iterator[None]:
     """Make ``run`` the home's default. If it fails before its first checkpoint, return to a trained run before it."""
-    earlier = past_run(home, home.remembered_run())
+    earlier = past_run(home, home.remembered_run()) if may_return else None
     home.remember_run(run)
     try:
         yield

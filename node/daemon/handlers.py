@@ -13,11 +13,13 @@ from torch import Tensor
 from gossamer.common.background import in_thread
 from gossamer.common.errors import GossamerError
 from gossamer.node.base.base_location import base_files
+from gossamer.node.changes.deciding import change_plan
 from gossamer.node.daemon.contact_handlers import ContactHandlers
 from gossamer.node.daemon.control.describe import describe
 from gossamer.node.daemon.control.socket import (
     AppointSteward,
     Block,
+    Change,
     Evaluate,
     Finish,
     GetLogs,
@@ -25,6 +27,7 @@ from gossamer.node.daemon.control.socket import (
     HandOver,
     MergeNow,
     Pause,
+    PostNotice,
     PreviewMerge,
     Resume,
     Rollback,
@@ -51,6 +54,10 @@ from gossamer.node.params import Params
 from gossamer.node.peers import stewards
 from gossamer.node.progress.pause import check_pausable, check_trains
 from gossamer.node.result.score_table import Scored, ScoreRow, rows_of_run, score_rows
+from gossamer.node.runs.lineage import training_after
+from gossamer.node.runs.past_runs import PastRun
+from gossamer.node.runs.stored_run import StoredRun
+from gossamer.node.runs.trained_data import read_trained_data
 from gossamer.node.runs.trained_precision import rounding_of_base
 from gossamer.node.status import (
     FinishVotes,
@@ -67,6 +74,7 @@ from gossamer.training.data.evaluation.sample import Sample
 from gossamer.training.inner.document_losses import BaseLosses, DocumentLosses
 from gossamer.training.inner.scoring.scorer import Scores
 from gossamer.training.spec.earlier import EarlierSpec
+from gossamer.training.spec.run_spec import run_id, spec_from_bytes
 
 MERGE_NOW_TIMEOUT_S = 120.0
 
@@ -112,6 +120,8 @@ class NodeHandlers(ContactHandlers):
             "appoint": partial(self._naming_stewards, self.appoint),
             "rollback": partial(self._naming_stewards, self.rollback),
             "finish": partial(self._naming_stewards, self.finish),
+            "notice": partial(self._naming_stewards, self.notice),
+            "change": partial(self._naming_stewards, self.change),
             "foretell_merge": self.preview_merge,
             "export": self.export,
             "evaluate": self.evaluate,
@@ -180,6 +190,28 @@ class NodeHandlers(ContactHandlers):
         stewards.appoint(self._node.contact.stewardship, self._other_peer(request.peer))
         await stewards.publish_now(self._node.contact.stewardship)
         return {}
+
+    async def notice(self, request: PostNotice) -> dict[str, Any]:
+        stewards.post_notice(self._node.contact.stewardship, request.text)
+        await stewards.publish_now(self._node.contact.stewardship)
+        return {}
+
+    async def change(self, request: Change) -> dict[str, Any]:
+        node, chain = self._node, self._mode.merge_chain()
+        if chain is None or request.run != node.contact.run_id:
+            raise GossamerError(
+                "this node is in another run than the one that was planned", fix="repeat the command"
+            )
+        run = await StoredRun.read(node.runtime.disk, PastRun(request.run, node.spec, 0))
+        conversations = (await read_trained_data(run.disk)).has_conversations
+
+        def trained() -> EarlierSpec:
+            self.snapshot()  # This brings the history up to date.
+            current = dataclasses.replace(run, chain=chain, history=self._recorder.history)
+            return training_after(current, self._earlier, conversations)
+
+        spec = await change_plan(node, spec_from_bytes(request.spec), request.done, trained)
+        return {"run": run_id(spec).hex(), "steps": spec.train.steps}
 
     def _other_peer(self, peer: str) -> PeerId:
         if not is_peer_id(peer) or peer == self._node.contact.local:

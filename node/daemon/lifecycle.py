@@ -15,7 +15,7 @@ from gossamer.node.daemon.monitoring.activity import ACTIVITY
 from gossamer.node.daemon.monitoring.metrics import MetricsPage
 from gossamer.node.daemon.monitoring.metrics_server import serve_metrics
 from gossamer.node.daemon.network.budget_keeper import BudgetKeeper
-from gossamer.node.daemon.node_start import NodeStart
+from gossamer.node.daemon.node_start import NodeStart, PlanChanged
 from gossamer.node.daemon.process.service_manager import ServiceManager
 from gossamer.node.daemon.process.signals import StopSignals
 from gossamer.node.daemon.public_run import public_run
@@ -44,12 +44,14 @@ async def start_daemon(
 ) -> bool:
     """Open the daemon's resources and run ``main``. Return whether it handed over, or raise GossamerError.
 
-    ``check_spec`` may refuse the run.
+    ``check_spec`` may refuse the run. Raises PlanChanged if the run has a successor.
     """
     startup = Startup(start.config.name, wall_time_s=wall_time_s)
     with startup.scope:
         async with open_daemon_context(start, startup, check_spec) as context:
-            return await main(context)
+            startup.handed_over = await main(context)
+    if startup.is_following:
+        raise PlanChanged(start.run_id)
     return startup.handed_over
 
 
@@ -94,6 +96,7 @@ async def serve_daemon(
         await peer.run()
         nursery.cancel_scope.cancel()
     await keeper.finish()
+    context.startup.is_following = contact.is_following
     return commands.handed_over
 
 

@@ -79,9 +79,12 @@ def run_node(start: NodeStart, trainer: TrainerProcess | None) -> bool:
     """Run a node until it stops. Return whether it handed over, or raise GossamerError."""
     keep_freed_memory()
     check_spec = partial(_check_start, start)
-    return run_daemon(
-        start.home, partial(start_daemon, start, partial(serve_node, trainer=trainer), check_spec)
-    )
+    try:
+        return run_daemon(
+            start.home, partial(start_daemon, start, partial(serve_node, trainer=trainer), check_spec)
+        )
+    finally:
+        gc.unfreeze()  # After a change of plan, this process runs the next node.
 
 
 def _check_start(start: NodeStart, spec: RunSpec) -> None:
@@ -306,7 +309,7 @@ async def _run(
     )
     await data.record()
     await recorder.finish(commands.snapshot())
-    if not handed_over and (linger or not summary.announced):
+    if not (handed_over or node.contact.is_following) and (linger or not summary.announced):
         summary.stopped(commands.snapshot(), node.mode.unshared_work())
     log.info("node down", step=node.step, checkpoint=node.checkpoints.step)
     if node.has_persisted and (failure := node.mode.save_failure()):

@@ -19,6 +19,13 @@ StartedBy = Literal["run", "join", "program"]
 """The command that started the node, or ``program`` if ``gossamer.Swarm`` did."""
 
 
+class PlanChanged(Exception):
+    """A daemon has stopped, because the decisions that are stored for ``run`` name a successor."""
+
+    def __init__(self, run: bytes) -> None:
+        self.run = run
+
+
 @dataclass(frozen=True, slots=True)
 class NodeStart:
     home: Home

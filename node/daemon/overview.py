@@ -53,7 +53,7 @@ class OverviewServer:
     def _check(self, peer: PeerId, request: WantOverview | WantLayout) -> None:
         contact = self._node.contact
         contact.reputation.check_not_blocked(peer)
-        if request.run != contact.run_id:
+        if request.run not in (contact.run_id, contact.first_run_id):
             raise CallRefused("wrong-run", "this node takes part in another run")
 
     async def _answer_layout(self, layout: Layout, peer: PeerId, request: WantLayout) -> Layout:

@@ -58,7 +58,7 @@ class PublicRun:
         self._public_bootstrap = public_bootstrap
         self._rng = rng
         self._table = PublicDhtClient(lambda record: contact.connections.add_hint(record, "bootstrap"), known)
-        self._key = key_of_run(contact.run_id)
+        self._key = key_of_run(contact.first_run_id)
         self._holders: list[PeerInfo] = []
         """The DHT nodes closest to the run's key."""
         self._is_silent = False
@@ -152,10 +152,10 @@ class PublicRun:
         assert adverts is not None, "a public run is advertised"
         for record in self._rng.sample(self._others, min(RUNS_ASKED, len(self._others))):
             await adverts.ask(record)
-        for run in adverts.table.runs_named(self._contact.spec.name) - {self._contact.run_id.hex()}:
+        for run in adverts.table.runs_named(self._contact.spec.name) - {self._contact.first_run_id.hex()}:
             log.warning(
                 "another swarm has the same name; users who join by name must choose by run id",
                 name=self._contact.spec.name,
                 other=run,
-                this=self._contact.run_id.hex(),
+                this=self._contact.first_run_id.hex(),
             )

@@ -29,7 +29,7 @@ from gossamer.node.status import EMPTY_STATUS, NodeStatus
 from gossamer.p2p.identity.swarm_key import SwarmKey, Ticket
 from gossamer.p2p.transport import PeerId, Transport
 from gossamer.training.spec.models import describe_model
-from gossamer.training.spec.run_spec import RunSpec
+from gossamer.training.spec.run_spec import RunSpec, first_run_id
 
 
 class Startup:
@@ -60,7 +60,7 @@ class Startup:
         self.scope = trio.CancelScope()
         """Encloses the startup. A stop request cancels it."""
         self.is_stopping: Callable[[], bool] = lambda: self.scope.cancel_called
-        self.handed_over = False
+        self.handed_over = self.is_following = False
         self.handlers: dict[str, Handler] = {
             **dict.fromkeys(METHODS, self.decline),
             "status": self.status,
@@ -73,6 +73,15 @@ class Startup:
         self._name = name
         self._wall_time_s = wall_time_s
         self._began_s = trio.current_time()
+
+    @property
+    def first_run_id(self) -> bytes:
+        return self.run_id if self.spec is None else first_run_id(self.spec)
+
+    def follow_plan(self) -> None:
+        """End the startup, because the run has a successor."""
+        self.is_following = not self.is_stopping()
+        self.scope.cancel()
 
     def take_over(self, handlers: Mapping[str, Handler]) -> None:
         async def status(request: GetStatus) -> NodeStatus:

@@ -40,6 +40,7 @@ from gossamer.node.daemon.model_access import (
 from gossamer.node.daemon.monitoring.activity import ACTIVITY
 from gossamer.node.daemon.own_data import OwnData
 from gossamer.node.daemon.trainer_process import TrainerProcess
+from gossamer.node.downloads.plan_follower import PlanFollower
 from gossamer.node.downloads.providers import BaseProviders
 from gossamer.node.estimates.member_needs import Footprint
 from gossamer.node.factory import build_adapter_learner
@@ -459,4 +460,5 @@ async def _holders(context: DaemonContext) -> BaseProviders:
         limits=context.limits,
         limiter=limiter,
         is_slow=bool(context.spec.one_byte and context.spec.lora),
+        follower=PlanFollower(context.spec, context.disk, context.identity, context.startup.follow_plan),
     )

@@ -218,6 +218,9 @@ def _privacy_lines(status: NodeStatus) -> Lines:
 
 def _steward_lines(status: NodeStatus) -> Lines:
     rows = [("stewards", status.steward_labels), ("decided", "; ".join(status.steward_decisions))]
+    rows.append(
+        ("notice", f"{status.notice_text} ({duration(status.notice.age_s)} ago)" if status.notice else "")
+    )
     return [(label, one_line(text)) for label, text in rows if text]
 
 

@@ -13,7 +13,13 @@ import trio
 
 from gossamer.common.background import open_service_nursery
 from gossamer.common.buffers import Data
-from gossamer.common.errors import GossamerError, MalformedMessage, ProtocolUnsupported, TransportError
+from gossamer.common.errors import (
+    CallRefused,
+    GossamerError,
+    MalformedMessage,
+    ProtocolUnsupported,
+    TransportError,
+)
 from gossamer.common.limits import Limits
 from gossamer.common.rate_limiter import RateLimiter
 from gossamer.gossip.blobs.fetcher import BlobFetcher
@@ -21,6 +27,7 @@ from gossamer.gossip.blobs.manifests import Blob
 from gossamer.gossip.discovery.join_queries import members_known_to, send_hello
 from gossamer.gossip.discovery.messages import (
     LAYOUT_PROTOCOL,
+    OTHER_PLAN,
     OVERVIEW_PROTOCOL,
     Layout,
     Overview,
@@ -29,14 +36,18 @@ from gossamer.gossip.discovery.messages import (
 )
 from gossamer.gossip.messages import BlobRef, GossipMessage
 from gossamer.gossip.reputation import PeerReputation
+from gossamer.node.downloads.plan_follower import PlanFollower
 from gossamer.node.downloads.progress import LOG_EVERY_S, TimeLeft, log_download
 from gossamer.node.downloads.subjects import MODEL, Subject
 from gossamer.p2p.streams.rpc import call
 from gossamer.p2p.transport import PeerId, PeerInfo, ProtocolName, Transport
+from gossamer.training.spec.run_spec import first_run_id
 
 FETCH_TIMEOUT_S = 3600.0
 ATTEMPTS, RETRY_S = 40, 3.0
 """Give up after two minutes without progress. That leaves time for the first member to start."""
+CHANGE_ATTEMPTS = 200_000
+"""After a change of plan, nobody is at the terminal, and the steward may be the only holder. This lasts a week."""
 OTHERS_S = 2.0
 OVERVIEW_S = 5.0
 """An overview only refines an estimate, so a start does not wait long for it."""
@@ -58,8 +69,11 @@ class BaseProviders:
         limits: Limits,
         limiter: RateLimiter | None = None,
         is_slow: bool = False,
+        follower: PlanFollower | None = None,
+        rng: random.Random | None = None,
     ) -> None:
         """With ``is_slow``, ``fetch`` also works at a few kilobytes per second."""
+        self._follower = follower
         self._is_slow = is_slow
         self._transport = transport
         self._seeds = seeds
@@ -67,11 +81,11 @@ class BaseProviders:
         self._agent = agent
         self._limits = limits
         self._rate_limiter = limiter
-        self._fetcher = BlobFetcher(
+        self.fetcher = BlobFetcher(
             transport=transport,
             reputation=PeerReputation(),
             limits=limits,
-            rng=random.Random(),
+            rng=rng or random.Random(),
             reach=_no_dial,
         )
         self._known: list[PeerId] = []
@@ -83,7 +97,7 @@ class BaseProviders:
         return bool(self._seeds)
 
     def received(self, ref: BlobRef) -> int:
-        return self._fetcher.progress_of(ref)[0]
+        return self.fetcher.progress_of(ref)[0]
 
     async def refresh(self) -> None:
         async with self._refresh_lock:
@@ -104,7 +118,7 @@ class BaseProviders:
                 await self._transport.connect(info)
                 # A peer that is still starting may serve blobs but not the handshake.
                 with contextlib.suppress(ProtocolUnsupported):
-                    await send_hello(self._transport, info.peer, self._run, self._agent, limits=self._limits)
+                    await self._greet(info.peer)
                 connected[info.peer] = None
                 scope.deadline = min(scope.deadline, trio.current_time() + OTHERS_S)
 
@@ -112,6 +126,15 @@ class BaseProviders:
             async with trio.open_nursery() as nursery:
                 for info in infos:
                     nursery.start_soon(connect_one, info)
+
+    async def _greet(self, peer: PeerId) -> None:
+        first = first_run_id(self._follower.spec) if self._follower else b""
+        try:
+            await send_hello(self._transport, peer, self._run, self._agent, limits=self._limits, first=first)
+        except CallRefused as refused:
+            if refused.code == OTHER_PLAN and self._follower:
+                await self._follower.ask(self._transport, peer, self._limits.call_timeout_s)
+            raise
 
     async def _members_known_to(self, peers: Iterable[PeerId]) -> Collection[PeerInfo]:
         infos: dict[PeerId, PeerInfo] = {}
@@ -159,7 +182,7 @@ class BaseProviders:
     async def _fetch_blob(self, ref: BlobRef, *, is_slow: bool = False) -> Blob:
         if self._transport.peers().isdisjoint(self._known):
             await self.refresh()
-        return await self._fetcher.fetch_blob(
+        return await self.fetcher.fetch_blob(
             ref, self._known, timeout_s=FETCH_TIMEOUT_S, limiter=self._rate_limiter, is_slow=is_slow
         )
 
@@ -168,7 +191,8 @@ class BaseProviders:
         why = "no member is known"
         log.info(f"fetching the {subject.full_name}", activity=True, bytes=ref.size)
         failures = received = 0
-        while self.has_peers and failures < ATTEMPTS:
+        attempts = CHANGE_ATTEMPTS if self._follower and self._follower.spec.follows else ATTEMPTS
+        while self.has_peers and failures < attempts:
             try:
                 await self.refresh()
                 async with open_service_nursery() as services:
@@ -186,7 +210,7 @@ class BaseProviders:
         time_left = TimeLeft()
         while True:
             await trio.sleep(LOG_EVERY_S)
-            received, senders = self._fetcher.progress_of(ref)
+            received, senders = self.fetcher.progress_of(ref)
             remaining_s = time_left.update(ref.size - received, trio.current_time())
             log_download("fetching", received, ref.size, remaining_s, holders=len(senders))
 

@@ -141,13 +141,8 @@ async def _replay_last_merge(run: StoredRun, layout: ParameterLayout) -> Tensor 
     if (head := run.chain.head_record) is None:
         return None
     partitions = merge_partitions(layout, run.spec)
-    values = torch.empty(layout.total)
     replay = MergeReplay(run.chain, await open_store(run.disk), for_replay(run.spec), partitions)
-    for partition in range(len(partitions)):
-        if (part := await replay.state_after(head.record, partition)) is None:
-            return None
-        partitions.cut(values, partition).copy_(part.global_weights)
-    return values
+    return await replay.weights_after(head.record)
 
 
 @dataclass(frozen=True, slots=True)
@@ -158,6 +153,15 @@ class MergeReplay:
     store: BlobStore
     spec: RunSpec
     partitions: Partitions
+
+    async def weights_after(self, record: MergeRecord) -> Tensor | None:
+        """Return the flat global weights after ``record``, or None if a part of them cannot be rebuilt."""
+        values = torch.empty(sum(self.partitions.sizes))
+        for partition in range(len(self.partitions)):
+            if (part := await self.state_after(record, partition)) is None:
+                return None
+            self.partitions.cut(values, partition).copy_(part.global_weights)
+        return values
 
     async def state_after(self, record: MergeRecord, partition: int, steps: int = 0) -> OuterState | None:
         """Return the state of one partition after ``record``, or None if it cannot be rebuilt."""
@@ -176,10 +180,14 @@ class MergeReplay:
         if base is None:
             return None
         update = record.updates[record.moved.index(partition)]
-        optimizer = optimizer.for_partition(self.partitions, partition).for_update(update.size, count)
-        delta = await self._read(update, lambda data: optimizer.decode(data, count))
+        if (data := await self._read(update, lambda data: data)) is None:
+            return None
+        optimizer = optimizer.for_partition(self.partitions, partition).for_update(len(data), count)
+        delta = optimizer.decode(data, count)
         stage = RunMergeRules.of(self.spec).outer.stage_after(before.record)
-        return None if delta is None else optimizer.apply(replace(base, stage=stage), delta)
+        return (
+            None if isinstance(delta, RejectedValues) else optimizer.apply(replace(base, stage=stage), delta)
+        )
 
     async def _read[T](self, ref: BlobRef, decode: Callable[[Data], T | RejectedValues]) -> T | None:
         with suppress(BlobMissing):

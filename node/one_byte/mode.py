@@ -7,6 +7,7 @@ applied on every node. There is no consensus: nodes that hold the same batches h
 
 from collections.abc import Sequence
 from functools import partial
+from typing import NoReturn
 
 import structlog
 import trio
@@ -151,6 +152,9 @@ class OneByteMode:
 
     async def merge_now(self, timeout_s: float) -> MergeReport:
         raise _nothing_to_merge()
+
+    async def hold_merges(self) -> NoReturn:
+        raise GossamerError("the plan of a one-byte run cannot change")
 
     async def vote_rollback(self, height: int | None) -> None:
         raise _nothing_to_merge()

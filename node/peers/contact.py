@@ -13,6 +13,7 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Protocol
 
+import structlog
 import trio
 
 from gossamer.common.errors import GossamerError
@@ -41,12 +42,13 @@ from gossamer.gossip.reputation import PeerReputation
 from gossamer.gossip.stewards.stewardship import Stewardship
 from gossamer.node.home.traffic_count import Allowance, DayTraffic
 from gossamer.node.peers.heartbeat_fields import is_allowed_in
+from gossamer.node.rules.following import later_plan, no_decisions
 from gossamer.node.runtime import ContactOptions
 from gossamer.p2p.identity.advert import ABOUT_CHARS_MAX, ADDRESSES_MAX, Advert, AdvertClaim, sign_advert
 from gossamer.p2p.identity.keys import Signer
 from gossamer.p2p.libp2p.relay.client import split_circuit
 from gossamer.p2p.transport import PeerDown, PeerEvent, PeerId, PeerInfo, PeerUp, Transport
-from gossamer.training.spec.run_spec import RunSpec, canonical_bytes, run_id
+from gossamer.training.spec.run_spec import RunSpec, canonical_bytes, first_run_id, run_id
 
 OUT_OF_REACH_S = 30.0
 """Report a problem after this long without a connection to any member that is known to be alive."""
@@ -54,6 +56,8 @@ OWN_ADVERTISED_MAX = 4
 """Leaves half of an advert's addresses to other members."""
 
 HeartbeatHandler = Callable[[PeerId, Heartbeat], None]
+
+log = structlog.get_logger()
 
 
 class LocalPeer(Protocol):
@@ -99,7 +103,9 @@ class Contact:
         self.spec = spec
         self._membership = membership or Membership()
         incarnation, pace = self._membership.incarnation, self._membership.pace
-        self.run_id = run_id(spec)
+        self.run_id, self.first_run_id = run_id(spec), first_run_id(spec)
+        self.is_following = False
+        """True if its owner stops only to follow a change of plan."""
         self.limits = limits = options.limits
         self.local = signer.peer
         self.signer = signer
@@ -127,7 +133,7 @@ class Contact:
             limits=limits,
             rng=rng,
         )
-        self.stewardship = Stewardship(self.swarm, disk, named=spec.stewards or (), wall_time_s=wall_time_s)
+        self.stewardship = Stewardship(self.swarm, disk, no_decisions(spec), wall_time_s=wall_time_s)
         self.swarm.is_steward = self.registers.is_steward = lambda peer: (
             peer in self.stewardship.known.stewards
         )
@@ -140,6 +146,8 @@ class Contact:
             bootstrap=options.bootstrap,
             inbound_transient_max=INBOUND_TRANSIENT_MAX if options.dht else 0,
             capacity=capacity_of(spec, limits),
+            first_spec=spec.follows.first if spec.follows else b"",
+            on_other_plan=self.stewardship.exchange,
         )
         self.reachability = Reachability(self.swarm, connections=self.connections, book=self.book)
         self.anti_entropy = AntiEntropy(self.swarm, self.registers, pace=pace)
@@ -162,6 +170,15 @@ class Contact:
     async def load(self) -> None:
         await self.book.load()
         await self.stewardship.load()
+
+    async def follow_plan(self, owner: LocalPeer) -> None:
+        """Stop ``owner`` once a change of plan is stored."""
+        while not later_plan(self.spec, self.stewardship.saved):
+            await self.stewardship.stored.wait()
+        if not owner.is_stopping:
+            log.info("the plan has changed, so this node moves to the next run", brief=True)
+            owner.stop()
+            self.is_following = True
 
     async def pause(self, why: str) -> None:
         """Leave the swarm gracefully and stay disconnected until ``resume``. ``why`` is shown to the user."""
@@ -233,7 +250,7 @@ class Contact:
         claim = AdvertClaim(
             name=self.spec.name,
             about=about,
-            run=self.run_id.hex(),
+            run=self.first_run_id.hex(),
             parameters=getattr(self.spec.model, "parameters", 0),
             addresses=self.known_addresses()[:ADDRESSES_MAX],
             expires_unix_s=expires_unix_s,
@@ -293,7 +310,7 @@ class Contact:
             self.swarm,
             client=search,
             wall_time_s=wall_time_s,
-            key=run_key(self.run_id),
+            key=run_key(self.first_run_id),
             hint=partial(self.connections.add_hint, source="dht"),
             is_searching=self.connections.is_searching,
         )

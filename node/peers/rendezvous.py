@@ -17,6 +17,7 @@ class Rendezvous:
         self._stopping = trio.Event()
 
     def stop(self) -> None:
+        self.contact.is_following = False
         self._stopping.set()
 
     @property
@@ -27,6 +28,7 @@ class Rendezvous:
         await self.contact.load()
         async with trio.open_nursery() as nursery:
             self.contact.start(nursery)
+            nursery.start_soon(self.contact.follow_plan, self)
             await self._stopping.wait()
             await self.contact.book.save()
             nursery.cancel_scope.cancel()

@@ -1,6 +1,7 @@
 """What a user can ask of a run's stewardship, and how its decisions are reported."""
 
 import math
+from collections.abc import Sequence
 
 import structlog
 
@@ -9,10 +10,10 @@ from gossamer.common.formatting import duration
 from gossamer.gossip.messages import BLOCKED_MAX
 from gossamer.gossip.presence.names import member_label
 from gossamer.gossip.stewards.decisions import Decisions
-from gossamer.gossip.stewards.messages import APPOINTMENTS_MAX, Appoint, BlockPeers
+from gossamer.gossip.stewards.messages import APPOINTMENTS_MAX, Appoint, BlockPeers, Notice
 from gossamer.gossip.stewards.stewardship import Stewardship
 from gossamer.node.home.folder import runtime_fix_for
-from gossamer.node.status import StewardStatus
+from gossamer.node.status import NoticeStatus, StewardStatus
 from gossamer.p2p.transport import PeerId
 
 log = structlog.get_logger()
@@ -21,12 +22,39 @@ log = structlog.get_logger()
 def check_steward(stewardship: Stewardship, action: str) -> None:
     """Raise GossamerError unless this node may take ``action``, which completes "only a steward can"."""
     if not stewardship.is_steward:
-        stewards = ", ".join(map(_label, stewardship.known.stewards))
-        raise GossamerError(
+        raise not_entitled(stewardship.known.stewards, "", action)
+
+
+def check_may_announce(stewardship: Stewardship, action: str) -> None:
+    """Like ``check_steward``, but the founder of a run without stewards may take ``action`` too."""
+    if not stewardship.may_announce:
+        raise not_entitled(stewardship.known.stewards, stewardship.known.founder, action)
+
+
+def not_entitled(stewards: Sequence[str], founder: str, action: str) -> GossamerError:
+    if stewards:
+        return GossamerError(
             f"only a steward of this run can {action}",
-            why=f"a public run belongs to its founder and those whom they name: {stewards}",
+            why=f"a public run belongs to its founder and those whom they name: {', '.join(map(_label, stewards))}",
             fix="to leave the run: gossamer stop",
         )
+    return GossamerError(
+        f"only the founder of this run can {action}",
+        why=f"that is {_label(founder)}" if founder else "its spec names none",
+        fix="to found a run that goes on from it, stop the node, and: gossamer train continue more.toml --remaining",
+    )
+
+
+def post_notice(stewardship: Stewardship, text: str) -> None:
+    """Raises GossamerError."""
+    check_may_announce(stewardship, "post a notice")
+    stewardship.decide(Notice(text=text))
+
+
+def notice_of(stewardship: Stewardship) -> NoticeStatus | None:
+    if (notice := stewardship.known.latest(Notice)) is None or not notice.choice.text:
+        return None
+    return NoticeStatus(notice.decision.steward, notice.choice.text, stewardship.age_s(notice.decision))
 
 
 def set_blocked(stewardship: Stewardship, peer: PeerId, *, blocked: bool) -> None:

@@ -1,5 +1,6 @@
-"""Makes the key of a home the steward of the public runs that are planned there."""
+"""Makes the key of a home the steward or the founder of the runs that are planned there."""
 
+from msgspec import UNSET
 from msgspec.structs import replace
 
 from gossamer.node.home.creation import prepare_home
@@ -16,13 +17,15 @@ def founder_of(home: Home) -> str:
 
 
 def as_requested(home: Home, request: RunRequest, spec: RunSpec) -> RunSpec:
-    """Return a planned spec with the rules and the stewards of a public run, if ``request`` asks for one."""
-    return for_strangers(spec, (founder_of(home), *request.stewards)) if request.public else spec
+    """Return a planned spec with its founder, or with the rules and the stewards of a public run."""
+    if request.public:
+        return for_strangers(spec, (founder_of(home), *request.stewards))
+    return spec if spec.one_byte else replace(spec, founder=founder_of(home))
 
 
 def as_continued(home: Home, spec: RunSpec) -> RunSpec:
-    """Whoever continues a public run founds the new one. Its other stewards stay only if that is one of them."""
+    """Whoever continues a run founds the new one. Its other stewards stay only if that is one of them."""
+    founder, spec = founder_of(home), replace(spec, follows=UNSET)
     if not (is_for_strangers(spec) and spec.schedule.preset == "adaptive"):
-        return spec
-    founder = founder_of(home)
-    return spec if founder in (spec.stewards or ()) else replace(spec, stewards=(founder,))
+        return spec if spec.one_byte else replace(spec, founder=founder)
+    return spec if founder in (spec.stewards or ()) else replace(spec, stewards=(founder,), founder=UNSET)

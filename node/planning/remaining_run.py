@@ -1,4 +1,4 @@
-"""Plans the rest of an unfinished run as a new run, for ``gossamer train continue --remaining``."""
+"""Plans the rest of an unfinished run as a new run, for ``train continue --remaining`` and ``train change``."""
 
 from msgspec.structs import replace
 
@@ -17,14 +17,26 @@ from gossamer.training.spec.sections import CONTINUED_RUNS_MAX, decay_share_of, 
 
 def remaining_spec(past: StoredRun, done: int, trained: EarlierSpec, request: RunRequest) -> RunSpec:
     """Return the spec for ``past`` after step ``done``. ``trained`` describes the weights at that step."""
+    _check(past.spec, done, request)
+    return with_earlier(with_budget_after(past.spec, _from_step(past, done), request), trained)
+
+
+def rest_of(past: StoredRun, done: int) -> RunSpec:
+    """Like ``remaining_spec``, for members that keep their optimizers, and so need no second warm-up."""
+    spec, warmup_steps = _from_step(past, done), max(0, past.spec.optimizer.warmup_steps - done)
+    return with_warmup_for(
+        replace(spec, optimizer=replace(spec.optimizer, warmup_steps=warmup_steps)), spec.train.steps
+    )
+
+
+def _from_step(past: StoredRun, done: int) -> RunSpec:
     spec, total = with_rate_in_force(past), past.spec.train.steps
-    _check(spec, done, request)
+    if done >= spec.train.steps:
+        raise GossamerError(
+            f"the run {spec.name} has no steps left", why="it has finished", fix="leave out --remaining"
+        )
     if spec.is_closed:
         spec = for_new_run(spec)
-    if (shared := spec.shared_data) and shared.epochs:
-        left = 1 - done / total
-        most = shared.swarm_epochs_max and shared.swarm_epochs_max * left
-        spec = with_shared_data(spec, replace(shared, epochs=shared.epochs * left, swarm_epochs_max=most))
     spec = with_reading_of(past, spec)
     reached = rate_reached(spec, done)
     final = spec.optimizer.learning_rate * spec.optimizer.min_rate_fraction
@@ -33,8 +45,16 @@ def remaining_spec(past: StoredRun, done: int, trained: EarlierSpec, request: Ru
     )
     if share := decay_share_of(optimizer):
         optimizer = replace(optimizer, decay_share=min(1.0, share * total / (total - done)))
-    spec = with_warmup_for(replace(spec, optimizer=optimizer), total - done)
-    return with_earlier(with_budget_after(past.spec, spec, request), trained)
+    return with_steps(replace(spec, optimizer=optimizer), total - done)
+
+
+def with_steps(spec: RunSpec, steps: int) -> RunSpec:
+    """Return ``spec`` with ``steps`` steps, and with any limit on its epochs in proportion."""
+    if (shared := spec.shared_data) and shared.epochs:
+        left = steps / spec.train.steps
+        most = shared.swarm_epochs_max and shared.swarm_epochs_max * left
+        spec = with_shared_data(spec, replace(shared, epochs=shared.epochs * left, swarm_epochs_max=most))
+    return with_warmup_for(spec, steps)
 
 
 def with_budget_after(earlier: RunSpec, spec: RunSpec, request: RunRequest) -> RunSpec:
@@ -62,11 +82,10 @@ def _check(spec: RunSpec, done: int, request: RunRequest) -> None:
     ):
         raise UsageError(
             "--remaining keeps the run's length and data: leave out --steps, --epochs, --for, --context, --held-out"
-            " and --share-data"
+            " and --share-data. To change those while the run goes on, start its node, and: gossamer train change"
         )
     if spec.shared_data and request.data is not None:
-        raise UsageError("--remaining keeps the run's shared data: leave out --data")
-    if done >= spec.train.steps:
-        raise GossamerError(
-            f"the run {spec.name} has no steps left", why="it has finished", fix="leave out --remaining"
+        raise UsageError(
+            "--remaining keeps the run's shared data."
+            " To add to it, start the node, and: gossamer train change --data PATH"
         )

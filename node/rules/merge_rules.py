@@ -9,7 +9,7 @@ from gossamer.node.rules.outer_rule import OuterRule
 from gossamer.training.codecs.closing import codecs_by_precision
 from gossamer.training.codecs.plain import FP32
 from gossamer.training.outer.partitions import Partitions
-from gossamer.training.spec.run_spec import RunSpec
+from gossamer.training.spec.run_spec import RunSpec, first_run_id
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -33,6 +33,7 @@ class RunMergeRules(MergeRules):
             distrusts_branches=spec.distrusts_branches,
             adapts_momentum=spec.adapts_momentum,
             stewards=spec.stewards or (),
+            first_run=first_run_id(spec) if spec.follows else b"",
             weighting=outer.weighting,
         )
 

@@ -114,8 +114,20 @@ async def training_through(
     home: Home, past: PastRun, *, is_best: bool = False, depth: int = 0
 ) -> EarlierSpec:
     """Return the training behind the last or the best weights of ``past``, including the runs before it."""
-    run, spec = await StoredRun.open(home, past), past.spec
-    before = await training_before(home, spec, depth) or NO_TRAINING
+    run = await StoredRun.open(home, past)
+    before = await training_before(home, past.spec, depth)
+    return training_after(run, before, (await read_trained_data(run.disk)).has_conversations, is_best=is_best)
+
+
+def training_after(
+    run: StoredRun,
+    before: EarlierSpec | None,
+    has_conversations: bool,
+    *,
+    is_best: bool = False,
+) -> EarlierSpec:
+    """Add the training of ``run`` to that ``before`` it."""
+    spec, before = run.spec, before or NO_TRAINING
     members = _members(run, is_best)
     tokens = sum(member.tokens for member in members)
     rate = spec.optimizer.learning_rate
@@ -128,7 +140,7 @@ async def training_through(
         members=summed([*before.members, *members]),
         private_runs=private_runs_through(spec, before) or UNSET,
         sources=_sources_through(spec, before),
-        conversations=(await read_trained_data(run.disk)).has_conversations or before.conversations,
+        conversations=has_conversations or before.conversations,
     )
 
 

@@ -21,12 +21,24 @@ from gossamer.node.home.folder import Home
 from gossamer.node.result.comparison import Comparison
 from gossamer.node.result.report import run_result
 from gossamer.node.result.storage import Measurements, read_measurements
+from gossamer.node.rules.following import first_round
 from gossamer.node.runs.past_runs import PastRun
 from gossamer.node.state.checkpoints import Checkpoint
 from gossamer.node.state.persistent_state import STATE_FILE, NodeState
 from gossamer.node.status import RunResult
 from gossamer.training.privacy.ledger import Ledger
+from gossamer.training.spec.run_spec import RunSpec
 from gossamer.training.spec.schedules import Schedule
+
+
+def step_at(spec: RunSpec, point: int) -> int:
+    """Return the place of a merge point in the schedule."""
+    return round(_fraction(spec, point) * spec.train.steps)
+
+
+def _fraction(spec: RunSpec, point: int) -> float:
+    points = Schedule.of(spec).merge_points
+    return points[min(point, len(points)) - 1] if point and points else 0.0
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -49,7 +61,10 @@ class StoredRun(PastRun):
 
     @classmethod
     async def read(cls, disk: Disk, run: PastRun) -> StoredRun:
-        chain, history = MergeChain(disk, run=run.id, limits=Limits()), await read_history(disk)
+        chain, history = (
+            MergeChain(disk, run=run.id, limits=Limits(), genesis=first_round(run.spec)),
+            await read_history(disk),
+        )
         await chain.read()
         if chain.head_record is not None:
             history.count_merges(chain, run.spec)
@@ -99,10 +114,7 @@ class StoredRun(PastRun):
         return self._fraction_at(self.chain.head_record)
 
     def _fraction_at(self, merge: CommittedRecord | None) -> float:
-        points = Schedule.of(self.spec).merge_points
-        if merge is None or not merge.record.point or not points:
-            return 0.0
-        return points[min(merge.record.point, len(points)) - 1]
+        return _fraction(self.spec, merge.record.point if merge else 0)
 
     @property
     def merged_step(self) -> int:

@@ -1,11 +1,11 @@
 """Passes the stewardship of a home's runs on to its new key."""
 
 from gossamer.common.errors import GossamerError
-from gossamer.gossip.stewards.decisions import Decisions
 from gossamer.gossip.stewards.messages import APPOINTMENTS_MAX, Appoint, KnownDecisions
-from gossamer.gossip.stewards.stewardship import FILE
+from gossamer.gossip.stewards.stewardship import FILE, load_decisions
 from gossamer.node.home.disk import LocalDisk
 from gossamer.node.home.folder import Home
+from gossamer.node.rules.following import no_decisions
 from gossamer.node.runs.past_runs import past_runs
 from gossamer.p2p.identity.keys import Signer
 
@@ -17,9 +17,8 @@ async def appoint_successor(home: Home, former: Signer, successor: str, wall_tim
     """
     names = []
     for run in past_runs(home):
-        disk, known = LocalDisk(home.run_folder(run.id)), Decisions(run.id, run.spec.stewards or ())
-        if stored := await FILE.load(disk):
-            known = known.including(stored.decisions)
+        disk = LocalDisk(home.run_folder(run.id))
+        known = await load_decisions(disk, no_decisions(run.spec))
         if former.peer not in known.stewards:
             continue
         known = known.deciding(Appoint(peer=successor), former, wall_time_s)

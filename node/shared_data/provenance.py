@@ -96,6 +96,11 @@ class Provenance(msgspec.Struct, frozen=True):
         """Return None unless this home has made the records of ``shared`` from its own files."""
         return read_note(_note(runs_folder, shared), cls)
 
+    @classmethod
+    def of_files(cls, originals: Originals, runs_folder: Path) -> Provenance:
+        stamp, files = originals.stamp(runs_folder), originals.file_hashes(runs_folder)
+        return cls(originals, stamp, _content_of(originals, runs_folder) or b"", files)
+
     def store(self, runs_folder: Path, shared: SharedDataSpec) -> None:
         create_private_folder(runs_folder / FOLDER)
         write_note(_note(runs_folder, shared), self)

@@ -3,11 +3,13 @@
 This module connects the parts. ``node.factory`` plugs in a ``Driver`` and the ``Exchanges``.
 """
 
+import contextlib
 from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 from typing import Protocol
 
 import structlog
+import torch
 import trio
 from msgspec import UNSET
 from msgspec.structs import replace
@@ -25,7 +27,7 @@ from gossamer.gossip.merge.merger import Merger
 from gossamer.gossip.merge.messages import MergeRecord, VotingStatus
 from gossamer.gossip.merge.rounds.watchdog import OVERDUE_S
 from gossamer.gossip.merge.rules.blob_sizes import MergeShape
-from gossamer.gossip.merge.rules.record import repairs_of, rollback_height_of
+from gossamer.gossip.merge.rules.record import MergeRound, repairs_of, rollback_height_of
 from gossamer.node.base.base import files_ref, start_ref
 from gossamer.node.curve.choice import undone_heights
 from gossamer.node.curve.storage import best_of
@@ -39,7 +41,9 @@ from gossamer.node.node import Node
 from gossamer.node.peers.heartbeat_fields import Signals
 from gossamer.node.progress.curve_recorder import AdoptedMerge, CurveRecorder
 from gossamer.node.progress.data_sharing import DataSharing
+from gossamer.node.rules.following import first_round
 from gossamer.node.rules.merge_rules import RunMergeRules
+from gossamer.node.state import unmerged_steps
 from gossamer.node.state.account import Account
 from gossamer.node.state.persistent_state import NodeState, NodeStateStore
 from gossamer.node.status import (
@@ -64,6 +68,7 @@ from gossamer.node.weights.defense.spike_response import SpikeResponse
 from gossamer.node.weights.evaluation.best_sharing import BestSharing
 from gossamer.node.weights.evaluation.early_stopping import EarlyStopping
 from gossamer.node.weights.merging.closing import LEAVING_S_MAX, ClosingMerges
+from gossamer.node.weights.merging.holding import hold_merges
 from gossamer.node.weights.merging.host import NodeMergeHost
 from gossamer.node.weights.merging.overshoot import OvershootWarning
 from gossamer.node.weights.merging.slow_link import SlowLink
@@ -83,6 +88,7 @@ from gossamer.node.weights.seats import Seats
 from gossamer.node.weights.standby import LAST_STEPS, StandbyMembers
 from gossamer.node.weights.volunteering import Volunteering
 from gossamer.p2p.transport import PeerId
+from gossamer.training.codecs.codec import tensor_in
 from gossamer.training.layout import ParameterLayout
 from gossamer.training.outer.model_hash import model_hash
 from gossamer.training.outer.swarm_scaling import SwarmGain, scales_with_swarm
@@ -205,6 +211,9 @@ class WeightsMode:
     async def _checkpoint_saved(self, based_on: bytes) -> None:
         await self.merge_host.checkpoint_saved()
         await self.merges.remember(based_on)
+        if self.node.spec.follows and self.checkpointer.resumed is None:
+            with contextlib.suppress(OSError):
+                await self.node.runtime.disk.delete(unmerged_steps.FILE.path)
 
     async def _free_space(self) -> bool:
         return bool(await self.node.store.evict()) or await self.defense.free_space()
@@ -218,6 +227,7 @@ class WeightsMode:
             run=self._contact.swarm.run,
             limits=self._contact.swarm.limits,
             rotation=values.shape.rotation,
+            genesis=first_round(self.node.spec),
         )
         self.merge_host = NodeMergeHost(
             self._contact.swarm,
@@ -315,6 +325,11 @@ class WeightsMode:
 
     def train_alone(self) -> bool:
         return self.volunteering.insist()
+
+    async def hold_merges(self) -> tuple[MergeRound, Tensor]:
+        return await hold_merges(
+            self.node, self.merger, self.merge_host.held, is_stale=self.volunteering.is_stale
+        )
 
     async def vote_rollback(self, height: int | None) -> None:
         await self.defense.vote_rollback(height)
@@ -456,10 +471,22 @@ class WeightsMode:
 
     async def _resume_account(self) -> None:
         host, resumed = self.merge_host, self.checkpointer.resumed
-        account = Account(host.genesis) if resumed is None else resumed.account_or_base(host.genesis)
+        settled = await self._add_earlier_steps() if resumed is None else None
+        account = resumed.account_or_base(host.genesis) if resumed else Account(host.genesis, settled=settled)
         may_have_contributed = self.node.options.trains and self.merger.member.may_have_contributed
         host.live.resume(account, open_round=self.merger.head if may_have_contributed else None)
         await host.live.fill_slots()
+        if settled:
+            await self.checkpointer.take()
+
+    async def _add_earlier_steps(self) -> list[int] | None:
+        """Add the steps from before a change of plan to the initial weights, and return ``Account.settled``."""
+        if not self.node.spec.follows or self.trainer.is_released:
+            return None
+        if (steps := await unmerged_steps.read_unmerged(self.node.runtime.disk, self.node.store)) is None:
+            return None
+        await self.trainer.between_steps(partial(self.trainer.add, None, tensor_in(steps[0], torch.float32)))
+        return [-tokens for tokens in steps[1]]
 
     def start(self, nursery: trio.Nursery) -> None:
         self._tasks = nursery

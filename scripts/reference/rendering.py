@@ -128,6 +128,8 @@ def type_text(node: schema.Type) -> str:
             if pattern is None or pattern in PATTERNS:
                 return PATTERNS.get(pattern or "", "string") + (length and f"{length} characters")
             return "string" + (length and f"{length} characters") + f", matching `{pattern}`"
+        case schema.BytesType():
+            return "string in Base64"
         case schema.VarTupleType(item_type=item):
             length = bounds_text(node.min_length, node.max_length)
             return f"list ({type_text(item)})" + (length and f"{length} items")

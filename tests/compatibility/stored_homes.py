@@ -14,6 +14,8 @@ from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption,
 
 from gossamer.node.daemon.context import wall_time_s
 from gossamer.node.home.folder import Home
+from gossamer.node.runs.past_runs import past_runs, unreadable_runs
+from gossamer.node.runs.run_options import OPTIONS_FILE
 from gossamer.training.data.files.notes import read_note, write_note
 from tests.process.single_node import running
 from tests.process.swarm import WAIT_S_MAX
@@ -107,3 +109,17 @@ def digest_of(tensors):
     """Hash the names and the values of an export, whatever its metadata."""
     parts = [name.encode() + tensors[name].numpy().tobytes() for name in sorted(tensors)]
     return hashlib.sha256(b"".join(parts)).hexdigest()[:16]
+
+
+def stored_runs(home):
+    assert not unreadable_runs(home)
+    runs = {run.id: contents(run.id.hex()) for run in past_runs(home)}
+    return {
+        run: {file: each for file, each in files.items() if file.suffix not in (".partial", ".part")}
+        for run, files in runs.items()
+    }
+
+
+def without_options(runs):
+    """The start that follows the migration stores its options at once."""
+    return {run: files | {Path(OPTIONS_FILE): None} for run, files in runs.items()}

@@ -8,10 +8,8 @@ from pathlib import Path
 import pytest
 
 from gossamer.node.home.folder import Home
-from gossamer.node.runs.past_runs import past_runs, unreadable_runs
-from gossamer.node.runs.run_options import OPTIONS_FILE
 from tests.compatibility import killing
-from tests.compatibility.stored_homes import contents
+from tests.compatibility.stored_homes import stored_runs, without_options
 from tests.compatibility.stored_homes import unpack as unpack
 
 pytestmark = [
@@ -19,20 +17,6 @@ pytestmark = [
     pytest.mark.usefixtures("hurried"),
     pytest.mark.skipif(sys.platform != "linux", reason="it forks"),
 ]
-
-
-def stored_runs(home):
-    assert not unreadable_runs(home)
-    runs = {run.id: contents(run.id.hex()) for run in past_runs(home)}
-    return {
-        run: {file: each for file, each in files.items() if file.suffix != ".partial"}
-        for run, files in runs.items()
-    }
-
-
-def without_options(runs):
-    """The start that follows the migration stores its options at once."""
-    return {run: files | {Path(OPTIONS_FILE): None} for run, files in runs.items()}
 
 
 @pytest.mark.parametrize(

@@ -5,6 +5,7 @@ from collections.abc import Sequence
 from typing import Literal
 
 import msgspec
+from msgspec import UNSET
 from msgspec.structs import replace
 
 from gossamer.training.spec.models import CustomSpec, HuggingFaceSpec, LoraSpec, MlpSpec
@@ -88,7 +89,8 @@ def for_strangers(spec: RunSpec, stewards: Sequence[str] = ()) -> RunSpec:
     if isinstance(outer, NesterovSpec) and outer.wire in ("nf2", "nf2z") and outer.rate == 1.0:
         outer = replace(outer, rate=REPLICATED_NF2_RATE)
     merge = replace(spec.merge, robust=True, replicas=2, newcomers="earned")
-    return replace(spec, outer=outer, merge=merge, stewards=tuple(dict.fromkeys(stewards)) or spec.stewards)
+    named = tuple(dict.fromkeys(stewards)) or spec.stewards
+    return replace(spec, outer=outer, merge=merge, stewards=named, founder=UNSET if named else spec.founder)
 
 
 def for_shared_data(spec: RunSpec) -> RunSpec:

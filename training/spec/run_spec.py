@@ -21,6 +21,7 @@ from gossamer.common.schema_errors import explain, with_default_kinds
 from gossamer.common.user_text import UnreadableText, decode_text, parse_toml
 from gossamer.training.spec.card import CardSpec
 from gossamer.training.spec.earlier import EarlierSpec
+from gossamer.training.spec.follows import FollowsSpec
 from gossamer.training.spec.models import (
     ONE_BYTE_RANK_MAX,
     CustomSpec,
@@ -122,6 +123,10 @@ class RunSpec(Section, frozen=True, dict=True):
     """The peer ids of those who alone may end the run, roll it back or block a member. `--public` names the
     founder. Without this key, the members vote. It needs `merge.newcomers = "earned"` and the adaptive schedule.
     """
+    founder: StewardId | UnsetType = UNSET
+    """In a run without stewards, the peer id of the member that may change the plan and post a notice. `gossamer train
+    new` names the key of its home.
+    """
     model: ModelSpec = GptSpec()
     """The model to train."""
     data: DataSpec = StdlibDataSpec()
@@ -148,6 +153,8 @@ class RunSpec(Section, frozen=True, dict=True):
     """
     earlier: EarlierSpec | UnsetType = UNSET
     """Only a run that continues another, or starts from an export, has this section."""
+    follows: FollowsSpec | UnsetType = UNSET
+    """Only a run that follows a change of plan has this section."""
     card: CardSpec | UnsetType = UNSET
     """`--language`, `--data-source` and `--data-license` write this section."""
 
@@ -394,6 +401,8 @@ class RunSpec(Section, frozen=True, dict=True):
     def _check_stewards(self) -> None:
         if not self.stewards:
             return
+        if self.founder:
+            raise ValueError("a run with stewards has no founder key: remove it")
         if self.merge.newcomers != "earned" or self.schedule.preset != "adaptive" or self.is_custom:
             raise ValueError(
                 "stewards need merge.newcomers = earned, the adaptive schedule and the built-in trainer: remove them"
@@ -650,6 +659,11 @@ def canonical_bytes(spec: RunSpec) -> bytes:
 
 def run_id(spec: RunSpec) -> bytes:
     return blake3(canonical_bytes(spec)).digest()
+
+
+def first_run_id(spec: RunSpec) -> bytes:
+    """Return the id under which the run is found and joined. A change of plan keeps it."""
+    return blake3(spec.follows.first).digest() if spec.follows else run_id(spec)
 
 
 _SIGNS_OF_A_LATER_VERSION = ("unknown field", "Invalid enum value", "Invalid value")

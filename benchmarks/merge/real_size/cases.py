@@ -40,7 +40,7 @@ PUBLIC_ROTATION_BYTES_PER_VALUE = 0.6
 ROTATION_S_PER_MILLION = 0.15
 """On fast links, the budget for disk writes sets the interval between merges."""
 
-TEACHING_SCRIPTS = ("launch", "orphaned")
+TEACHING_SCRIPTS = ("launch", "orphaned", "change")
 """They run the README's job instead: adapters teach an 8B model a billion tokens."""
 TEACHING_MILLIONS, TEACHING_STEP_S = 416, 13.6
 TEACHING_DOWNLOAD_BYTES = 20_400_000_000
@@ -103,6 +103,8 @@ class Case:
         fields: dict[str, Any] = {"size": TEACHING_MILLIONS} if script in TEACHING_SCRIPTS else {}
         if script == "orphaned":
             fields |= ORPHANED
+        if script == "change":
+            fields |= {"age": 2, "partitions": 16}
         for word in words:
             if re.sub(r"[1-9]\d*$", "N", word) not in WORDS or not word.islower():
                 raise ValueError(f"unknown word {word!r}; the words are {', '.join(WORDS)}")

@@ -8,6 +8,7 @@ from collections.abc import Awaitable, Callable
 import trio
 
 from benchmarks.merge.real_size.cases import MILLIONS, STATE_BYTES_PER_VALUE, UP_MBIT, Case
+from benchmarks.merge.real_size.change import change
 from benchmarks.merge.real_size.costs import costs
 from benchmarks.merge.real_size.crash import crash
 from benchmarks.merge.real_size.launch import launch
@@ -276,6 +277,7 @@ SCRIPTS = {
         spike,
         launch,
         orphaned,
+        change,
     )
 }
 

@@ -86,13 +86,14 @@ class Swarm:
         self.founder = self.machines[0]
         self.last = self.machines[-1]
         self.seen = Observations(self.machines)
-        self.checkers = checkers.build(self.world, self._checker_failed, self.marks)
+        build = checkers.build_by_run if case.script == "change" else checkers.build
+        self.checkers = build(self.world, self._checker_failed, self.marks)
         self.world.observers += self.checkers
 
     def _learner(self, machine: SimMachine) -> Quadratic:
-        spec = self.world.spec
+        spec = machine.spec
         problem = replace(PROBLEM, dimension=self.case.stand_in_values, optimizer_bytes=MUON_BYTES)
-        run, part = run_id(spec), (machine.number + 1, self.case.members)
+        run, part = run_id(self.world.spec), (machine.number + 1, self.case.members)
         kind = UnstableQuadratic if self.case.script == "spike" else PooledQuadratic
         learner = (
             kind(spec, problem, run=run, peer=machine.peer, part=None)

@@ -24,7 +24,9 @@ RECORDS = "merges/records"
 
 
 class MergeChain:
-    def __init__(self, disk: Disk, *, run: bytes, limits: Limits, rotation: int = 1) -> None:
+    def __init__(
+        self, disk: Disk, *, run: bytes, limits: Limits, rotation: int = 1, genesis: MergeRound | None = None
+    ) -> None:
         self.length_min = min(rotation * limits.merge_records_kept, limits.merge_records_kept_max)
         self._disk = disk
         self._limits = limits
@@ -33,7 +35,7 @@ class MergeChain:
         self._writing = trio.Lock()
         """Serializes changes, because a commit and a heartbeat may deliver the same record at once."""
         self.length_max = limits.merge_records_kept_max
-        self._genesis = MergeRound.genesis(run)
+        self._genesis = genesis or MergeRound.genesis(run)
         self.head = genesis_hash(run)
         """Hash of the newest record, or of genesis."""
         self.current_round = self._genesis

@@ -175,8 +175,8 @@ class ProposerTurns:
         return self._rotation.is_unscheduled or self._shape.rules.is_last_point(point)
 
     def holds_back(self) -> bool:
-        """Return whether merges wait in order to heal a fork, or to avoid one."""
-        if self._rivals.holds_back():
+        """Return whether merges wait in order to heal a fork, to avoid one, or for a change of plan."""
+        if self._rivals.holds_back() or self._compliance.stewardship.holds_merges:
             return True
         return not self.is_urgent and (self._standby.awaits_company() or self._attendance.may_be_cut_off())
 

@@ -43,6 +43,8 @@ class MergeRules:
     """True if owners report the dispersion of their inputs."""
     stewards: tuple[str, ...] = ()
     """The stewards that the spec names. Without any, the members vote."""
+    first_run: bytes = b""
+    """After a change of plan, the run for which lasting decisions are signed."""
     weighting: Weighting = field(default_factory=Weighting)
 
     def is_last_point(self, point: int) -> bool:

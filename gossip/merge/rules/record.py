@@ -93,7 +93,7 @@ class MergeRound:
     point: int
     """The parent's merge point, a lower bound for this round's."""
     roster: tuple[RosterEntry, ...]
-    """Empty at genesis."""
+    """Empty at genesis, unless the run follows a change of plan."""
     participants_total: int
     results: tuple[BlobRef, ...] = ()
     """The parent's results; empty at genesis."""
@@ -151,7 +151,7 @@ class MergeRound:
         return self.voters(absent=())
 
     def decisions_under(self, rules: MergeRules) -> Decisions:
-        return Decisions(self.run, rules.stewards, self.decisions)
+        return Decisions(self.run, rules.stewards, self.decisions, rules.first_run)
 
     def voters(self, absent: Collection[str]) -> frozenset[PeerId]:
         """Return the roster without ``absent``. If this is empty, the record has to name its own electorate."""

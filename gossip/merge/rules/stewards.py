@@ -20,7 +20,7 @@ from gossamer.gossip.merge.rules.record import (
 )
 from gossamer.gossip.messages import BlobRef
 from gossamer.gossip.stewards.decisions import Decisions, ForgedDecision
-from gossamer.gossip.stewards.messages import RollBack
+from gossamer.gossip.stewards.messages import Announcement, RollBack
 from gossamer.p2p.identity.keys import Signer
 
 
@@ -31,7 +31,7 @@ def results_digest(results: Sequence[BlobRef]) -> bytes:
 
 def decisions_in(record: MergeRecord, rules: MergeRules) -> Decisions:
     """Return the decisions of a record, whose signatures this does not check."""
-    return Decisions(record.run, rules.stewards, record.decisions or ())
+    return Decisions(record.run, rules.stewards, record.decisions or (), rules.first_run)
 
 
 def new_rollback(before: Decisions, after: Decisions) -> RollBack | None:
@@ -43,7 +43,8 @@ def new_rollback(before: Decisions, after: Decisions) -> RollBack | None:
 def decisions_to_carry(parent: Decisions, known: Decisions, *, rolls_back: bool) -> Decisions:
     """Return the decisions of a new record: all that are ``known``, except a rollback that it does not carry out."""
     pending = None if rolls_back else new_rollback(parent, known)
-    return parent.including(each for each in known.entries if each.choice is not pending)
+    binding = (each for each in known.entries if not isinstance(each.choice, Announcement))
+    return parent.including(each for each in binding if each.choice is not pending)
 
 
 def check_signed(record: MergeRecord, parent: Decisions, signer: Signer) -> Decisions:

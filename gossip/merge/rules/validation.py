@@ -32,7 +32,6 @@ from gossamer.gossip.merge.rules.record import (
     signed_sums,
 )
 from gossamer.gossip.merge.rules.stewards import check_decisions, check_signed
-from gossamer.gossip.stewards.decisions import Decisions
 from gossamer.p2p.identity.keys import Signer
 from gossamer.p2p.transport import PeerId
 
@@ -158,7 +157,7 @@ def check_without_parent(committed: CommittedRecord, run: bytes, shape: MergeSha
     require(record.height > 1, "malformed", "a first record that does not start at genesis")
     require(record.run == run, "wrong-run", "a record of another run")
     _check_results(record, shape)
-    check_signed(record, Decisions(run, shape.rules.stewards), signer)
+    check_signed(record, MergeRound.genesis(run).decisions_under(shape.rules), signer)
     check_ascending([entry.peer for entry in record.roster], "roster")
     check_ascending([entry.peer for entry in record.work or ()], "the members of a branch")
     check_contributions(record.run, record.parent, record.contributors, record.moved, shape, signer)

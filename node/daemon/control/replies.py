@@ -20,7 +20,7 @@ from gossamer.node.daemon.control.invites import (
 )
 from gossamer.node.daemon.control.socket import MakeAdvert, MakeInvite
 from gossamer.node.peers.contact import Contact
-from gossamer.node.peers.stewards import status_of
+from gossamer.node.peers.stewards import notice_of, status_of
 from gossamer.node.status import EMPTY_STATUS, LimitStatus, NodeStatus, PeerStatus
 from gossamer.p2p.identity.invite import Invite
 from gossamer.p2p.identity.swarm_key import SwarmKey
@@ -62,6 +62,7 @@ def describe_contact(contact: Contact, name: str) -> NodeStatus:
         ],
         blocked={str(peer): reason for peer, reason in contact.reputation.block_list.items()},
         stewards=status_of(contact.stewardship),
+        notice=notice_of(contact.stewardship),
         refusals=contact.refusals(),
     )
 
@@ -94,7 +95,7 @@ def describe_member(contact: Contact, member: Member, *, bytes_pulled: int = 0) 
 
 class Inviter(Protocol):
     @property
-    def run_id(self) -> bytes:
+    def first_run_id(self) -> bytes:
         """The run to join."""
 
     @property
@@ -124,7 +125,7 @@ def make_invite(inviter: Inviter, request: MakeInvite, wall_time_s: Callable[[],
         )
     expires = None if request.expires_s is None else int(wall_time_s()) + request.expires_s
     line = Invite(
-        run=inviter.run_id,
+        run=inviter.first_run_id,
         addresses=tuple(addresses[: request.peers]),
         ticket=None if inviter.swarm_key is None else inviter.swarm_key.ticket(expires),
         expires_unix_s=expires,

@@ -29,6 +29,7 @@ from gossamer.common.errors import Fix, GossamerError
 from gossamer.common.limits import Limits
 from gossamer.common.system import files
 from gossamer.gossip.membership.messages import FINISH_IN_S_MAX
+from gossamer.gossip.stewards.messages import NOTICE_CHARS_MAX
 from gossamer.node.daemon.control.endpoints import Endpoint, endpoint_at
 from gossamer.node.model.chat_request import Chat, Sample
 from gossamer.node.model.export_request import Export
@@ -105,6 +106,20 @@ class AppointSteward(Params, frozen=True):
     """``appoint`` -> {}: make a peer a steward of the run."""
 
     peer: Annotated[str, Meta(max_length=64)]
+
+
+class PostNotice(Params, frozen=True):
+    """``notice`` -> {}: show ``text`` to all members, or withdraw the last notice if it is empty."""
+
+    text: Annotated[str, Meta(max_length=NOTICE_CHARS_MAX)]
+
+
+class Change(Params, frozen=True):
+    """``change`` -> {run, steps}: move the swarm to the canonical ``spec``, which follows step ``done`` of ``run``."""
+
+    run: bytes
+    spec: bytes
+    done: Annotated[int, Meta(ge=0)]
 
 
 class Rollback(Params, frozen=True):
@@ -214,6 +229,8 @@ METHODS: Mapping[str, type[Params]] = {
     "merge_now": MergeNow,
     "block": Block,
     "appoint": AppointSteward,
+    "notice": PostNotice,
+    "change": Change,
     "rollback": Rollback,
     "finish": Finish,
     "foretell_merge": PreviewMerge,

@@ -1,10 +1,11 @@
-"""The few events of a running node that stay on a terminal: who comes and goes, and about ten of the merges."""
+"""The few events that stay on a terminal: who comes and goes, notices, and about ten of the merges."""
 
 from collections.abc import Sequence
 
 from gossamer.common.formatting import percent, pluralize
 from gossamer.gossip.presence.names import member_label
 from gossamer.node.daemon.monitoring.terminal import Rows
+from gossamer.node.description.texts import one_line
 from gossamer.node.status import NodeStatus, number_text, steps_text
 
 NAMES_MAX = 3
@@ -15,9 +16,14 @@ class Milestones:
         self._members: dict[str, str] = {}
         self._height = 0
         self._tenth = -1
+        self._notice = ""
 
     def since_last(self, status: NodeStatus) -> Rows:
-        return [*self._member_rows(status), *self._merge_rows(status)]
+        return [*self._member_rows(status), *self._merge_rows(status), *self._notice_rows(status)]
+
+    def _notice_rows(self, status: NodeStatus) -> Rows:
+        before, self._notice = self._notice, status.notice.text if status.notice else ""
+        return [("notice", one_line(status.notice_text))] if self._notice not in ("", before) else []
 
     def _member_rows(self, status: NodeStatus) -> Rows:
         before = self._members

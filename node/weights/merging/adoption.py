@@ -13,7 +13,7 @@ from typing import NamedTuple
 
 from gossamer.gossip.merge.messages import CommittedRecord, MergeRecord
 from gossamer.gossip.merge.rules.blob_sizes import MergeRules, MergeShape
-from gossamer.gossip.merge.rules.record import record_hash, restored_height
+from gossamer.gossip.merge.rules.record import record_hash, restored_height, rollback_height_of
 from gossamer.gossip.merge.rules.standings import rejected_by
 from gossamer.gossip.merge.rules.work import keeps, lead, work_of
 from gossamer.node.weights.merging.values import PendingContribution
@@ -68,6 +68,8 @@ class MovePlanner:
     find: FindRecord
     tokens_elsewhere: int | None = None
     """This node's count on another branch, which has merged an offer from before the base (see ``strays``)."""
+    brings_steps: bool = False
+    """True if the node has steps from before a change of plan. Other steps on the initial weights are worth little."""
 
     def plan(self, record: MergeRecord, *, keeps_progress: bool = True) -> list[ShardMove]:
         """Return the move of each shard to ``record``."""
@@ -109,7 +111,9 @@ class MovePlanner:
     def _is_continued_by(self, record: MergeRecord) -> bool:
         if is_next(self.base.digest, record):
             return not restored_height(record)
-        return self.base.record is not None and continues(self.base.record, record, self.shape.rules)
+        if self.base.record is None:
+            return self.brings_steps and not (_tokens_of(record, self.local) or rollback_height_of(record))
+        return continues(self.base.record, record, self.shape.rules)
 
     def _own_merge_in(self, record: MergeRecord) -> list[OwnMerge]:
         if record.combines or restored_height(record):
@@ -145,7 +149,8 @@ class MovePlanner:
     def _infer_own_merges(self, last: MergeRecord) -> list[OwnMerge]:
         """Without the records in between, only the total weight is known. A round covers one shard or all."""
         before = self.base.record
-        assert before is not None, "only the next merge continues a base without a record"
+        if before is None:
+            return []
         weight = merged_tokens(before, last, self.local)
         if weight > 0 and _tokens_of(last, self.local) == self.tokens_elsewhere:
             branch = last.combines.branch.work if last.combines else ()

@@ -100,7 +100,15 @@ class LiveWeights:
         record = after.record
         assert record is not None
         is_last_adopted = before.digest == self._global.head and not self.progress.needs_slots
-        planner = MovePlanner(self._local, self._values.shape, before, slots, is_last_adopted, self._find)
+        planner = MovePlanner(
+            self._local,
+            self._values.shape,
+            before,
+            slots,
+            is_last_adopted,
+            self._find,
+            brings_steps=self.progress.settled < 0,
+        )
         shards = plan_with_strays(planner, record, self._strays, keeps_progress=not self.is_refused)
         is_lost = self._holds_weights_itself and not self._trainer.has_weights
         # Replacing only a part needs the live weights, which a program may not show for a long time.

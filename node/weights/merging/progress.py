@@ -33,6 +33,7 @@ class ShardProgress:
     number: int
     partitions: Sequence[int]
     settled: int = 0
+    """Negative until the steps from before a change of plan are settled."""
     discarded: Counter[DiscardReason] = field(default_factory=Counter)
     """Settled tokens that are not in the global weights. Only those of dropped branches outlast a restart."""
     is_closed: bool = True
@@ -44,7 +45,7 @@ class ShardProgress:
 
     @property
     def merged(self) -> int:
-        return self.settled - self.discarded.total()
+        return max(0, self.settled - self.discarded.total())
 
     def discard(self, reason: DiscardReason, tokens: int) -> None:
         # The training worker calls this too, so the counter that the status may be reading stays as it is.

@@ -304,7 +304,7 @@ async def test_newcomer_fetches_the_spec_and_verifies_its_hash(world, autojump_c
         assert (await fetch_spec(host, first.peer, RUN, timeout_s=5)).spec == SPEC
         with pytest.raises(CallRefused, match="run"):
             await fetch_spec(host, first.peer, bytes(32), timeout_s=5)
-        member.connections._handshake._spec = b"something else"
+        member.connections._handshake._specs[RUN] = b"something else"
         with pytest.raises(GossamerError, match="does not match"):
             await fetch_spec(host, first.peer, RUN, timeout_s=5)
         peers = await call(host, first.peer, HELLO_PROTOCOL, WantPeers(count=9), Registers, timeout_s=5)

@@ -8,7 +8,8 @@ import pytest
 from gossamer.netsim.plan.registry import load_scenario, with_changes
 from gossamer.netsim.run.runner import run_seed
 
-CAMPAIGN = load_scenario("users-swarm-test")
+CHANGING = load_scenario("users-swarm-test")
+CAMPAIGN = with_changes(CHANGING, {"members.changes_plan": 0})
 WITH_FOUNDER = with_changes(CAMPAIGN, {"members.founder_leaves": 0, "members.all_off": 0})
 
 

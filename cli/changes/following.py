@@ -1,0 +1,38 @@
+"""Takes the command of a member from a run whose plan has changed to its successor."""
+
+import trio
+
+from gossamer.cli.common import CommandContext
+from gossamer.cli.inputs.confirmation import agrees
+from gossamer.common.errors import UsageError
+from gossamer.node.home.disk import LocalDisk
+from gossamer.node.runs.past_runs import past_run
+from gossamer.training.spec.run_spec import RunSpec, run_id
+
+
+def follow(common: CommandContext, run: bytes) -> RunSpec:
+    """Store the successor of ``run`` and return it. Raises GossamerError if it lacks a consent that it needs."""
+    from gossamer.cli.changes.view import change_rows, rows_text
+    from gossamer.node.changes.entering import decided_successor, enter_successor
+    from gossamer.node.rules.following import needs_consent
+
+    past = past_run(home := common.home, run)
+    assert past is not None
+    successor = trio.run(decided_successor, LocalDisk(home.run_folder(run)), past.spec)
+    assert successor is not None
+    if past_run(home, run_id(successor)):
+        return successor
+    changes = [row for row in change_rows(past.spec, successor) if row[0] not in ("length", "rate")]
+    heading = ("plan", f"{past.spec.name} has a new plan, with {successor.train.steps:,} steps to go")
+    common.warn(rows_text([heading, *changes]))
+    if (reasons := "; ".join(needs_consent(past.spec, successor))) and not agrees(
+        f"Unlike before, {reasons}. Go on?"
+    ):
+        raise UsageError(
+            "the new plan needs your consent, so this node has stopped",
+            why=reasons,
+            fix="to answer the question, type in a terminal: gossamer run",
+        )
+    with common.activity("moving to the new plan"):
+        trio.run(enter_successor, home, past, successor)
+    return successor

@@ -1,0 +1,1 @@
+"""A change of plan: planning it, deciding it, and entering the run that follows."""

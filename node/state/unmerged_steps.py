@@ -1,0 +1,30 @@
+"""The steps that a member brings into a run from before a change of plan. The first checkpoint replaces the file."""
+
+import contextlib
+
+import msgspec
+
+from gossamer.common.buffers import Data
+from gossamer.gossip.blobs.manifests import BlobMissing
+from gossamer.gossip.blobs.store import BlobStore
+from gossamer.gossip.disk import Disk
+from gossamer.gossip.messages import BlobRef
+from gossamer.gossip.stored_file import SEALED_CBOR, StoredFile
+
+
+class UnmergedSteps(msgspec.Struct, frozen=True):
+    change: BlobRef
+    """What they add to the flat weights, in fp32."""
+    tokens: list[int]
+    """Their tokens, for each shard."""
+
+
+FILE = StoredFile("unmerged", UnmergedSteps, SEALED_CBOR)
+
+
+async def read_unmerged(disk: Disk, store: BlobStore) -> tuple[Data, list[int]] | None:
+    """Return the change and its tokens, or None if they are missing or damaged."""
+    with contextlib.suppress(BlobMissing):
+        if steps := await FILE.load(disk):
+            return await store.view(steps.change), steps.tokens
+    return None

@@ -1,0 +1,222 @@
+"""Members follow a change of plan by themselves, and only one that a steward has signed."""
+
+import pytest
+import trio
+from msgspec.structs import replace
+
+from gossamer.common.errors import GossamerError
+from gossamer.gossip.stewards.decisions import Decisions
+from gossamer.gossip.stewards.messages import HOLD_S, ChangePlan, HoldMerges, KnownDecisions
+from gossamer.netsim.learners.quadratic import quadratic_marks
+from gossamer.netsim.world import moving
+from gossamer.netsim.world.crash_injection import at_operation
+from gossamer.netsim.world.queries import global_weights_of, have_one_model, unmerged_tokens_of
+from gossamer.netsim.world.signer import machine_peer
+from gossamer.node.peers.stewards import appoint, notice_of, post_notice
+from gossamer.node.planning.remaining_run import with_steps
+from gossamer.node.rules.following import following
+from gossamer.training.spec.run_spec import canonical_bytes, run_id
+from tests.netsim.checked_world import MARKED_PROBLEM, MARKS, SPEC, merging_every
+from tests.netsim.swarms.defense.stewarded_runs import (
+    SEED,
+    STEP_S,
+    admit,
+    found_together,
+    have_finished,
+    head,
+    height,
+    merges,
+    public_run,
+    run,
+    stays,
+)
+from tests.netsim.waiting import idle, until
+
+
+def private_run(steps=100_000, merge_s=4):
+    spec = replace(SPEC, init="shared", train=replace(SPEC.train, steps=steps), founder=machine_peer(SEED, 0))
+    return merging_every(merge_s, spec, step_s=STEP_S)
+
+
+async def nodes_in(world, spec, *numbers):
+    """Return the nodes of these machines once each has a merge of the run ``spec``."""
+    machines = [world.machines[number] for number in numbers]
+    await until(lambda: all(each.node and each.spec == spec and height(each.node) for each in machines), 600)
+    return [each.node for each in machines]
+
+
+@pytest.mark.parametrize("plan", [public_run, private_run])
+def test_member_follows_two_changes_after_the_founder_has_left(plan):
+    async def script(world):
+        founder, *_ = await found_together(world)
+        await world.leave(3)
+        post_notice(founder.contact.stewardship, "a book")
+        [founder] = await nodes_in(world, await moving.change(founder), 0)
+        last = await moving.change(founder, lambda spec: with_steps(spec, 60))
+        await nodes_in(world, last, 0, 1, 2)
+        await world.leave(0)
+        await world.start(3)
+        nodes = await nodes_in(world, last, 1, 2, 3)
+        await until(lambda: have_finished(*nodes), 300)
+        assert have_one_model(nodes)
+        assert notice_of(nodes[2].contact.stewardship).text == "a book"
+        assert {each.peer for each in last.earlier.members} == {each.peer for each in world.machines}
+
+    run(script, 4, plan(), may_change=True)
+
+
+def test_steps_before_and_after_a_change_add_up_to_the_plan():
+    async def script(world):
+        founder, _ = await found_together(world)
+        await until(lambda: founder.step > 40, 90)
+        spec = await moving.change(founder)
+        assert spec.train.steps + head(founder).point * spec.exchange.every_steps == 100
+        assert spec.optimizer.warmup_steps == 0 or SPEC.optimizer.warmup_steps > 40
+
+    run(script, 2, private_run(100), may_change=True)
+
+
+@pytest.mark.parametrize("how", ["online", "slow to load", "killed"])
+def test_unmerged_steps_reach_the_model_of_the_next_run(how):
+    """The steps are found by their marks in the weights."""
+
+    async def script(world):
+        await world.start_all()
+        founder, member, _ = nodes = [each.node for each in world.machines]
+        await until(lambda: all(height(node) for node in nodes) and unmerged_tokens_of(member), 200)
+        await trio.sleep(10)
+        await member.mode.checkpointer.take()
+        marks = quadratic_marks(2 * MARKS, world.spec, MARKED_PROBLEM.dimension)
+        unmerged = marks.found_in(member.mode.trainer.read()) & ~marks.found_in(global_weights_of(member))
+        assert unmerged.sum() >= 4
+        if how == "killed":
+            world.kill(1)
+        spec = await moving.change(founder)
+        if how == "slow to load":
+            await until(lambda: world.machines[1].spec == spec)
+            world.kill(1)
+        founder, _ = await nodes_in(world, spec, 0, 2)
+        await until(lambda: height(founder) >= 2, 300)
+        if how != "online":
+            assert not (marks.found_in(global_weights_of(founder)) & unmerged).all()
+            await world.start(1)
+        await until(lambda: marks.found_in(global_weights_of(founder))[unmerged].all(), 300, poll_s=2)
+
+    run(script, 3, private_run(merge_s=40), may_change=True, has_marks=True)
+
+
+def test_members_keep_their_standing_and_a_block_holds():
+    async def script(world):
+        founder, voter, blocked = await found_together(world, 3)
+        [late] = await admit(world, 3)
+        await founder.set_blocked(blocked.contact.local, blocked=True)
+        await merges([founder, voter, late], 6)
+        spec = await moving.change(founder)
+        earned = {each.peer: each.accepted for each in head(founder).review.standings}
+        founder, *_ = nodes = await nodes_in(world, spec, 0, 1, 3)
+        await merges(nodes, 1)
+        assert founder.mode.merger.chain.current_round.members == {founder.contact.local, voter.contact.local}
+        standings = {each.peer: each.accepted for each in head(founder).review.standings}
+        assert standings[late.contact.local] > earned[late.contact.local] > height(founder)
+        assert founder.contact.stewardship.known.blocked == {blocked.contact.local}
+
+    run(script, 4, checked=False)
+
+
+def test_the_earlier_of_two_conflicting_changes_wins_everywhere():
+    async def script(world):
+        founder, _, steward, _ = await found_together(world)
+        appoint(founder.contact.stewardship, steward.contact.local)
+        await until(lambda: steward.contact.stewardship.is_steward)
+        side = {each.peer for each in world.machines[:2]}
+        cut = world.network.split(lambda peer: peer in side)
+        await idle(120)
+        first = await moving.change(steward, lambda spec: with_steps(spec, 5000))
+        second = await moving.change(founder, lambda spec: with_steps(spec, 7000))
+        await until(lambda: [each.spec for each in world.machines] == [second, second, first, first])
+        world.network.heal([cut])
+        await merges(await nodes_in(world, first, 0, 1, 2, 3), 2)
+
+    run(script, 4, checked=False)
+
+
+def test_a_visitor_cannot_change_the_plan_and_a_replay_moves_nobody_back():
+    async def script(world):
+        founder, visitor, _ = await found_together(world)
+        with pytest.raises(GossamerError, match="only a steward"):
+            await moving.change(visitor)
+        follows = following(world.spec, founder.mode.merger.chain.current_round, 0)
+        forged = ChangePlan(rank=follows.rank, spec=canonical_bytes(replace(world.spec, follows=follows)))
+        own = Decisions(run_id(world.spec), (visitor.contact.local,)).deciding(
+            forged, visitor.contact.signer, 0
+        )
+        stolen = replace(own.entries[0], steward=founder.contact.local)
+        for decision in (own.entries[0], stolen):
+            visitor.contact.stewardship._message = lambda sent=decision: KnownDecisions(
+                decisions=(sent,), run=own.run
+            )
+            await visitor.contact.stewardship.exchange(world.machines[2].peer)
+        await stays(lambda: world.machines[2].node and not world.machines[2].node.is_stopping, 5)
+        world.kill(1)
+
+        old = founder.contact.stewardship
+        [founder] = await nodes_in(world, await moving.change(founder), 0)
+        last = await moving.change(founder)
+        nodes = await nodes_in(world, last, 0, 2)
+        nodes[1].contact.stewardship.learn(old.known.lasting)
+        await merges(nodes, 2)
+        assert not nodes[1].is_stopping
+
+    run(script, 3, checked=False)
+
+
+def test_member_that_lacks_the_weights_of_a_replaced_plan_goes_on_to_the_next():
+    async def script(world):
+        founder, other, _ = await found_together(world)
+        await world.leave(2)
+        await merges([founder, other], 3)
+        middle = await moving.change(founder)
+        founder, _ = await nodes_in(world, middle, 0, 1)
+        await world.start(2)
+        await until(lambda: world.machines[2].spec == middle)
+        world.kill(2)
+        last = await moving.change(founder)
+        await nodes_in(world, last, 0, 1)
+        world.switch_on(2)
+        await nodes_in(world, last, 2)
+
+    run(script, 3, may_change=True)
+
+
+def test_merges_resume_if_the_steward_dies_before_it_decides():
+    async def script(world):
+        founder, *others = await found_together(world)
+        founder.contact.stewardship.decide(HoldMerges())
+        await trio.sleep(5)
+        world.kill(0)
+        held = height(others[0])
+        await idle(HOLD_S - 20)
+        assert height(others[0]) == held
+        await merges(others, 2, 200)
+
+    run(script, 3, private_run(), checked=False)
+
+
+@pytest.mark.parametrize("operation", range(0, 36, 3))
+def test_a_power_cut_during_the_move_of_the_founder_splits_nobody(operation):
+    async def script(world):
+        await found_together(world)
+        disk = world.machines[0].disk
+        at_operation(disk, disk.operations + 1 + operation, "after", lambda: world.power_cut(0))
+        await world.as_process(0, moving.change)
+        await trio.sleep(8)
+        disk.on_effect = None
+        if not world.machines[0].wanted:
+            world.switch_on(0)
+        await trio.sleep(30)
+        if not world.machines[0].spec.follows:
+            await moving.change(world.machines[0].node)
+            await until(lambda: world.machines[0].spec.follows)
+        await merges(await nodes_in(world, world.machines[0].spec, 0, 1), 1)
+
+    run(script, 2, private_run(), may_change=True)
