@@ -1,6 +1,9 @@
 """Takes the command of a member from a run whose plan has changed to its successor."""
 
+from functools import partial
+
 import trio
+import typer
 
 from gossamer.cli.common import CommandContext
 from gossamer.cli.inputs.confirmation import agrees
@@ -10,10 +13,11 @@ from gossamer.node.runs.past_runs import past_run
 from gossamer.training.spec.run_spec import RunSpec, run_id
 
 
-def follow(common: CommandContext, run: bytes) -> RunSpec:
+def follow(common: CommandContext, run: bytes, name: str) -> RunSpec:
     """Store the successor of ``run`` and return it. Raises GossamerError if it lacks a consent that it needs."""
     from gossamer.cli.changes.view import change_rows, rows_text
     from gossamer.node.changes.entering import decided_successor, enter_successor
+    from gossamer.node.daemon.context import run_with_status
     from gossamer.node.rules.following import needs_consent
 
     past = past_run(home := common.home, run)
@@ -33,6 +37,7 @@ def follow(common: CommandContext, run: bytes) -> RunSpec:
             why=reasons,
             fix="to answer the question, type in a terminal: gossamer run",
         )
-    with common.activity("moving to the new plan"):
-        trio.run(enter_successor, home, past, successor)
+    trio.run(run_with_status, home, name, successor, partial(enter_successor, home, past, successor))
+    if past_run(home, run_id(successor)) is None:
+        raise typer.Exit  # The user has stopped it.
     return successor

@@ -92,7 +92,7 @@ def _following(common: CommandContext, request: StartRequest, node: Callable[[],
             return node()
         except PlanChanged as changed:
             left = changed.run
-        successor = follow(common, left)
+        successor = follow(common, left, request.config(common.home).name)
         if successor.shared_data:  # The successor has its own copy of the records.
             request = replace(request, settings={**request.settings, "data_path": None, "columns": None})
         node = partial(_run, common, request, Resume(run_id(successor)), None)

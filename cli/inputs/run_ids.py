@@ -59,14 +59,17 @@ def check_is_current(home: Home, text: str | None) -> None:
 def find_run(home: Home, text: str) -> PastRun:
     """Return the run with the name ``text``, or whose id begins with it. Raises GossamerError or BadParameter."""
     from gossamer.node.runs.past_runs import has_model, past_runs, unreadable_runs
+    from gossamer.training.spec.run_spec import first_run_id
 
     runs = past_runs(home)
     found = [run for run in runs if _matches(run, text)]
     closed = [run for run in found if run.spec.is_closed]
     if len(found) == 2 and len(closed) == 1:  # A successor takes over the name once it has trained.
         found = [run for run in found if run not in closed and has_model(home, run)] or closed
-    if len(found) == 1:
-        return found[0]
+    if (
+        len({first_run_id(run.spec) for run in found}) == 1
+    ):  # After a change of plan, the name means the latest.
+        return max(found, key=lambda run: run.spec.follows.rank if run.spec.follows else 0)
     for error in () if found else unreadable_runs(home):  # The name of such a run is unknown.
         if not re.fullmatch(ID, text) or error.folder.name.startswith(text.lower()[:16]):
             raise error

@@ -136,7 +136,7 @@ def _builtin_spec(
     length = replace(request.length, members=options.nodes)
     plan = plan_run(replace(request, name=request.name or "testnet", length=length), config, common.doing)
     _print_coverage(common, plan.length)
-    return as_requested(supervisor_home(options.folder), request, plan.spec)
+    return as_requested(supervisor_home(options.folder), request, plan.spec) if request.public else plan.spec
 
 
 def _spec_from_file(

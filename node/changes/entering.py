@@ -15,12 +15,14 @@ from gossamer.node.home.disk import LocalDisk
 from gossamer.node.home.folder import Home
 from gossamer.node.rules.following import later_plan, no_decisions, successor_in
 from gossamer.node.runs import successors
-from gossamer.node.runs.past_runs import PastRun, has_merges
+from gossamer.node.runs.past_runs import PastRun
 from gossamer.node.runs.stored_run import StoredRun
 from gossamer.p2p.identity.keys import Identity
 from gossamer.training.spec.run_spec import RunSpec
 
 KEPT = (PEERS_FILE, "start.json", "volunteer.json", "joined")
+LAYOUT_FILE = "layout.json"
+"""A node without it has never had weights."""
 
 
 async def decided_successor(disk: Disk, spec: RunSpec) -> RunSpec | None:
@@ -35,12 +37,11 @@ async def keep_decisions(run: StoredRun, target: Disk) -> None:
 
 
 async def enter_successor(home: Home, past: PastRun, spec: RunSpec) -> None:
-    """Store ``spec`` with all that this member has in ``past``, which stays as it is. Raises GossamerError."""
-    with home.lock(), home.translate_errors(), successors.assembling(home, past) as folder:
+    """Store ``spec`` with all that this member has in ``past``, which stays as it is. The caller must hold the lock."""
+    with home.translate_errors(), successors.assembling(home, past) as folder:
         run = await StoredRun.open(home, past)
         await keep_decisions(run, LocalDisk(folder))
-        has_weights = past.own_step or past.spec.follows or has_merges(home, past)
-        if has_weights and spec.model == past.spec.model:
+        if (home.run_folder(past.id) / LAYOUT_FILE).exists() and spec.model == past.spec.model:
             with large_imports():
                 await _carry(home, run, spec, folder)
         successors.commit(home, past, spec, folder, KEPT)

@@ -51,4 +51,6 @@ class TrafficBudget:
         return (1 - RESERVE_SHARE) * self.bytes_max - self.downloads(steps_per_s * min(run_s, WINDOW_S))
 
     def merge_bytes_per_s(self, run_s: float, steps_per_s: float) -> float:
-        return max(self.left(run_s, steps_per_s), MERGES_SHARE_MIN * self.bytes_max) / min(run_s, WINDOW_S)
+        """A change of plan does not renew the budget."""
+        for_merges = max(self.left(run_s, steps_per_s), MERGES_SHARE_MIN * self.bytes_max)
+        return for_merges * max(self.spec.budget_share / run_s, 1 / WINDOW_S)

@@ -4,6 +4,7 @@ A change is a signed decision that holds the whole spec of the successor. It is 
 can check it however many changes it has missed.
 """
 
+import math
 from dataclasses import replace
 from typing import Any
 
@@ -24,6 +25,7 @@ from gossamer.training.spec.run_spec import (
     run_id,
     spec_from_bytes,
 )
+from gossamer.training.spec.schedules import Schedule
 
 RANKS_PER_CHANGE = 1 << 34
 """More than any time in seconds since the Unix epoch."""
@@ -60,10 +62,10 @@ def successor_in(plan: ChangePlan, spec: RunSpec) -> RunSpec:
 
 def needs_consent(spec: RunSpec, successor: RunSpec) -> list[str]:
     """Return what ``successor`` asks of a member beyond what it has agreed to by joining ``spec``."""
-    budget, new_budget = spec.schedule.traffic_bytes_max, successor.schedule.traffic_bytes_max
+    budget, new_budget = (each.schedule.traffic_bytes_max or math.inf for each in (spec, successor))
     reasons = {
         "it trains another model": successor.model != spec.model,
-        "it may use more traffic": bool(budget) and not (new_budget and new_budget <= (budget or 0)),
+        "it may use more traffic": new_budget > budget or successor.budget_share > spec.budget_share,
         "it protects your records less": bool(spec.privacy) and successor.privacy != spec.privacy,
         "it reads files of yours that the run did not": _own_data(successor) not in (None, _own_data(spec)),
     }
@@ -89,6 +91,7 @@ def following(spec: RunSpec, round_: MergeRound, wall_time_s: float) -> FollowsS
         first=spec.follows.first if spec.follows else canonical_bytes(spec),
         rank=(_rank(spec) // RANKS_PER_CHANGE + 2) * RANKS_PER_CHANGE - 1 - max(0, int(wall_time_s)),
         merge=round_.parent.hex(),
+        budget_share=spec.budget_share * (1 - Schedule.of(spec).fraction_at(round_.point)),
         seats=tuple(seats[:SEATS_MAX]),
     )
 

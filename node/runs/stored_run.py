@@ -33,12 +33,7 @@ from gossamer.training.spec.schedules import Schedule
 
 def step_at(spec: RunSpec, point: int) -> int:
     """Return the place of a merge point in the schedule."""
-    return round(_fraction(spec, point) * spec.train.steps)
-
-
-def _fraction(spec: RunSpec, point: int) -> float:
-    points = Schedule.of(spec).merge_points
-    return points[min(point, len(points)) - 1] if point and points else 0.0
+    return round(Schedule.of(spec).fraction_at(point) * spec.train.steps)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -114,7 +109,7 @@ class StoredRun(PastRun):
         return self._fraction_at(self.chain.head_record)
 
     def _fraction_at(self, merge: CommittedRecord | None) -> float:
-        return _fraction(self.spec, merge.record.point if merge else 0)
+        return Schedule.of(self.spec).fraction_at(merge.record.point if merge else 0)
 
     @property
     def merged_step(self) -> int:

@@ -12,6 +12,7 @@ from msgspec.structs import replace
 from gossamer.cli.changes import following as command
 from gossamer.cli.commands import launch
 from gossamer.cli.exit_codes import ExitCode
+from gossamer.cli.inputs.run_ids import find_run
 from gossamer.cli.main import main
 from gossamer.gossip.merge.rules.record import MergeRound
 from gossamer.gossip.stewards.messages import ChangePlan, KnownDecisions
@@ -79,6 +80,7 @@ def test_member_keeps_its_options_optimizer_and_blocks_and_needs_no_weights(home
     assert read_options(home, run_id(spec)).settings == read_options(home, first).settings
     disk = LocalDisk(folder := home.run_folder(run_id(spec)))
     assert (folder / INHERITED_FILE).exists()
+    assert find_run(home, spec.name).id == run_id(spec)
     assert trio.run(load_decisions, disk, no_decisions(spec)).blocked
     assert trio.run(open_store, disk).holds(start_ref(spec, trio.run(read_layout, disk, spec).total))
 

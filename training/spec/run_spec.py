@@ -214,6 +214,10 @@ class RunSpec(Section, frozen=True, dict=True):
         return cbor.encode(_Versioned(format=FORMAT, spec=msgspec.to_builtins(self)))
 
     @property
+    def budget_share(self) -> float:
+        return self.follows.budget_share if self.follows else 1.0
+
+    @property
     def large_partitions_max(self) -> int:
         """The most members that sum a large model in parallel."""
         return 16

@@ -67,6 +67,11 @@ class Schedule:
             start = phase.until
         return cls(phases, tuple(points))
 
+    def fraction_at(self, point: int) -> float:
+        """Return the place of a merge point, as a share of the steps."""
+        points = self.merge_points
+        return points[min(point, len(points)) - 1] if point and points else 0.0
+
     def at(self, progress: float) -> PhaseSpec:
         return next((phase for phase in self.phases if progress < phase.until), self.phases[-1])
 

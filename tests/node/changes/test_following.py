@@ -1,5 +1,6 @@
 """Which change of plan a member follows, and when it asks first."""
 
+import dataclasses
 import itertools
 
 import pytest
@@ -20,6 +21,7 @@ from gossamer.gossip.stewards.messages import (
 from gossamer.gossip.stewards.stewardship import with_received
 from gossamer.netsim.plan.jobs import ONE_EPOCH
 from gossamer.netsim.world.world import ed25519_signer
+from gossamer.node.estimates.traffic_budget import TrafficBudget
 from gossamer.node.rules.following import (
     first_round,
     following,
@@ -32,6 +34,7 @@ from gossamer.training.spec.defaults import fine_tuning_run, for_strangers
 from gossamer.training.spec.models import HuggingFaceSpec, LoraSpec
 from gossamer.training.spec.privacy import PrivacySpec
 from gossamer.training.spec.run_spec import SpecError, canonical_bytes, parse_run_spec, run_id, spec_as_toml
+from gossamer.training.spec.schedules import Schedule
 
 FOUNDER, SECOND, VISITOR = (ed25519_signer(0, number) for number in range(3))
 OWN_DATA = fine_tuning_run(
@@ -177,3 +180,15 @@ def test_other_changes_need_none(before, changed):
 
 def test_a_successor_survives_being_written_as_toml():
     assert run_id(parse_run_spec(spec_as_toml(spec := after(after(PUBLIC))))) == run_id(spec)
+
+
+def test_a_change_does_not_renew_the_traffic_budget():
+    points = len(Schedule.of(PUBLIC).merge_points)
+    follows = following(PUBLIC, dataclasses.replace(first_round(PUBLIC), point=points // 2), 0)
+    half = replace(PUBLIC, follows=follows)
+    rates = [
+        TrafficBudget.of(spec, 1000).merge_bytes_per_s(spec.budget_share * 86_400, 1)
+        for spec in (PUBLIC, half)
+    ]
+    assert (half.budget_share, rates[1]) == (pytest.approx(0.5, abs=0.1), pytest.approx(rates[0]))
+    assert needs_consent(half, after(PUBLIC)) == ["it may use more traffic"]
