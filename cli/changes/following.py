@@ -1,5 +1,7 @@
 """Takes the command of a member from a run whose plan has changed to its successor."""
 
+import gc
+import os
 from functools import partial
 
 import trio
@@ -12,14 +14,21 @@ from gossamer.node.home.disk import LocalDisk
 from gossamer.node.runs.past_runs import past_run
 from gossamer.training.spec.run_spec import RunSpec, run_id
 
+MOVE_S_MAX = 6 * 3600
+"""A service manager restarts a node that is not up again by then. Its downloads then resume."""
+
 
 def follow(common: CommandContext, run: bytes, name: str) -> RunSpec:
     """Store the successor of ``run`` and return it. Raises GossamerError if it lacks a consent that it needs."""
     from gossamer.cli.changes.view import change_rows, rows_text
     from gossamer.node.changes.entering import decided_successor, enter_successor
     from gossamer.node.daemon.context import run_with_status
+    from gossamer.node.daemon.process.service_manager import ServiceManager
     from gossamer.node.rules.following import needs_consent
 
+    ServiceManager(os.environ, pid=os.getpid()).report_moving(timeout_s=MOVE_S_MAX)
+    gc.unfreeze()  # The last node's weights would stay in memory.
+    gc.collect()
     past = past_run(home := common.home, run)
     assert past is not None
     successor = trio.run(decided_successor, LocalDisk(home.run_folder(run)), past.spec)

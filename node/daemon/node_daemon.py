@@ -79,12 +79,9 @@ def run_node(start: NodeStart, trainer: TrainerProcess | None) -> bool:
     """Run a node until it stops. Return whether it handed over, or raise GossamerError."""
     keep_freed_memory()
     check_spec = partial(_check_start, start)
-    try:
-        return run_daemon(
-            start.home, partial(start_daemon, start, partial(serve_node, trainer=trainer), check_spec)
-        )
-    finally:
-        gc.unfreeze()  # After a change of plan, this process runs the next node.
+    return run_daemon(
+        start.home, partial(start_daemon, start, partial(serve_node, trainer=trainer), check_spec)
+    )
 
 
 def _check_start(start: NodeStart, spec: RunSpec) -> None:
