@@ -127,6 +127,7 @@ def finish(
     common.print(answer, finish_text(answer, " --now" if now else " --in TIME" if in_s else ""))
     if in_s and (current := common.request("status", result_type=NodeStatus)).ends_before(in_s):
         common.warn(f"note     a deadline cannot lengthen a run, and this one has {remaining_text(current)}")
+        common.hint("next     to make it last longer: gossamer train change --for 7d")
 
 
 @command(merge_app, "now")

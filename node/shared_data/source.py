@@ -268,8 +268,10 @@ class DataSource:
         if changed:
             raise self._changed(changed)
         if added := unshared_additions(self._runs_folder, self.shared, self.spec):
+            change, go_on = "gossamer train change", "gossamer train continue more.toml --share-data"
             log.warning(
                 f"files were added to {printable_name(added)}, but the run goes on with the records that it has",
+                fix=f"to add them: {change if files_ref(self.spec) else go_on} --data {shell.quote(str(added))}",
             )
 
     def _changed_whole_files(self, listing: Listing) -> Path | None:

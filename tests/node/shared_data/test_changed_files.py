@@ -105,6 +105,7 @@ async def test_added_files_are_named_and_never_stop_the_run(autojump_clock, star
         assert (await start(path)).files() == files
         (warning,) = (entry for entry in log_entries if entry["log_level"] == "warning")
         assert f"files were added to {moved}" in warning["event"]
+        assert f"--share-data --data {moved}" in warning["fix"]
     write(moved, {"a.csv": TABLE})
     with pytest.raises(DataError, match="differs from the data"):
         await start()
