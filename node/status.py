@@ -749,6 +749,8 @@ class NodeStatus(msgspec.Struct, frozen=True, kw_only=True):
     rollback: RollbackStatus | None = None
     stewards: StewardStatus | None = None
     notice: NoticeStatus | None = None
+    changed_at: float | None = None
+    """After a change of plan, the share of the work that was done by then."""
     """None if the members decide by vote."""
     refusals: dict[str, int]
     """Rejections by reason: malformed, signature, wrong-run, hash, non-finite, norm and so on."""

@@ -221,6 +221,10 @@ def _steward_lines(status: NodeStatus) -> Lines:
     rows.append(
         ("notice", f"{status.notice_text} ({duration(status.notice.age_s)} ago)" if status.notice else "")
     )
+    if status.changed_at is not None:
+        rows.append(
+            ("plan", f"changed after {status.changed_at:.0%} of the work; the steps count from there")
+        )
     return [(label, one_line(text)) for label, text in rows if text]
 
 

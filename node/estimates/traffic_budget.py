@@ -53,4 +53,4 @@ class TrafficBudget:
     def merge_bytes_per_s(self, run_s: float, steps_per_s: float) -> float:
         """A change of plan does not renew the budget."""
         for_merges = max(self.left(run_s, steps_per_s), MERGES_SHARE_MIN * self.bytes_max)
-        return for_merges * max(self.spec.budget_share / run_s, 1 / WINDOW_S)
+        return for_merges * max(self.spec.share_left / run_s, 1 / WINDOW_S)

@@ -16,8 +16,8 @@ async def draw_picture(home: Home, past: PastRun) -> bytes:
     record = training_record(run.history, run.curve.summary(), None, await training_before(home, spec))
     if not record.members:
         raise GossamerError(f"{spec.name} has no merge to show", fix="see how far it is: gossamer status")
-    done = "of the changed plan" if spec.follows else "done"
-    state = "finished" if run.is_finished else f"{run.step / spec.train.steps:.0%} {done}"
+    left = spec.share_left * (1 - run.step / spec.train.steps)
+    state = "finished" if run.is_finished else f"{1 - left:.0%} done"
     facts = [state] * (not spec.is_custom) + [
         pluralize(len(record.members) + record.members_left_out, "member")
     ]

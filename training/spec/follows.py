@@ -37,7 +37,7 @@ class FollowsSpec(Section, frozen=True):
     """It rises with each change. Of two changes of the same run, the earlier has the higher rank."""
     merge: RunId
     """The hash of the merge whose weights are in `start`."""
-    budget_share: Annotated[float, Meta(ge=0, le=1)]
-    """The share of the traffic budget for merges that the earlier runs have left."""
+    share_left: Annotated[float, Meta(ge=0, le=1)]
+    """The share of the work, and so of the traffic budget for merges, that the earlier runs have left."""
     seats: Annotated[tuple[Seat, ...], Meta(max_length=SEATS_MAX)]
     """The members' standings at that merge."""

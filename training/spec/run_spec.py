@@ -214,8 +214,8 @@ class RunSpec(Section, frozen=True, dict=True):
         return cbor.encode(_Versioned(format=FORMAT, spec=msgspec.to_builtins(self)))
 
     @property
-    def budget_share(self) -> float:
-        return self.follows.budget_share if self.follows else 1.0
+    def share_left(self) -> float:
+        return self.follows.share_left if self.follows else 1.0
 
     @property
     def large_partitions_max(self) -> int:

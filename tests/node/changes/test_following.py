@@ -187,8 +187,7 @@ def test_a_change_does_not_renew_the_traffic_budget():
     follows = following(PUBLIC, dataclasses.replace(first_round(PUBLIC), point=points // 2), 0)
     half = replace(PUBLIC, follows=follows)
     rates = [
-        TrafficBudget.of(spec, 1000).merge_bytes_per_s(spec.budget_share * 86_400, 1)
-        for spec in (PUBLIC, half)
+        TrafficBudget.of(spec, 1000).merge_bytes_per_s(spec.share_left * 86_400, 1) for spec in (PUBLIC, half)
     ]
-    assert (half.budget_share, rates[1]) == (pytest.approx(0.5, abs=0.1), pytest.approx(rates[0]))
+    assert (half.share_left, rates[1]) == (pytest.approx(0.5, abs=0.1), pytest.approx(rates[0]))
     assert needs_consent(half, after(PUBLIC)) == ["it may use more traffic"]

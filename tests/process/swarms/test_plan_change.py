@@ -98,7 +98,8 @@ async def test_volunteers_follow_a_change_of_plan(tmp_path, monkeypatch, is_publ
             seen = await until([online, away], lambda seen: all(each.result for each in seen))
             running.enter_context(founder.running())
             seen += await until([founder], lambda seen: seen[0].result)
-            assert NOTICE in await output_of(away, "status")
+            assert NOTICE in (shown := await output_of(away, "status"))
+            assert re.search(r"plan +changed after [1-9]\d?% of the work", shown), shown
             await output_of(away, "export", "--out=tuned")
 
             newcomer = SingleNode(tmp_path, "Newcomer")
