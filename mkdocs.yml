@@ -36,16 +36,16 @@ markdown_extensions:
 
 nav:
   - Home: index.md
+  - For volunteers: VOLUNTEERS.md
+  - For organisers: TEACHING.md
   - Start:
       - Installation: INSTALL.md
-      - For volunteers: VOLUNTEERS.md
       - Tutorial: TUTORIAL.md
       - Concepts: CONCEPTS.md
       - Status: STATUS.md
   - Guides:
       - Fine-tuning: FINE-TUNING.md
       - Learning from private data: PRIVACY.md
-      - Teaching a language: TEACHING.md
       - Pretraining: PRETRAINING.md
       - Data: DATA.md
       - Joining: JOINING.md
