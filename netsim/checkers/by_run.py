@@ -48,6 +48,7 @@ class ByRun:
 
     def started(self, machine: MachineView) -> None:
         view, checkers = self._of(machine.spec)
+        vars(view.machines[machine.number])["disk"] = machine.disk  # A move replaces it.
         for checker in checkers:
             checker.started(view.machines[machine.number])
 

@@ -58,7 +58,7 @@ class MarkRegistry:
         """Return the registry of the steps in one run. After a change of plan, earlier marks have no author."""
         if spec.follows and run_id(spec) not in self._later:
             later = self._later[run_id(spec)] = copy.copy(self)
-            later.authors, later._next = np.full(len(self.authors), UNUSED), {}
+            later.authors = np.full(len(self.authors), UNUSED)
         return self._later.get(run_id(spec), self)
 
     def assign(self, machine: int) -> int:

@@ -85,7 +85,7 @@ def simulate(
     def report(checker: str, what: str, machine: int | None) -> None:
         failures.append(Failure(checker=checker, what=what, at_s=trio.current_time(), machine=machine))
 
-    marks = quadratic_marks(MARKS * (1 + may_change), spec, MARKED_PROBLEM.dimension) if has_marks else None
+    marks = quadratic_marks(MARKS, spec, MARKED_PROBLEM.dimension) if has_marks else None
 
     def learner(machine: SimMachine) -> Quadratic:
         run, part = run_id(spec), (machine.number % machines + 1, machines)

@@ -39,6 +39,8 @@ def case(seed, situation, *, staged_in=None, scenario=WITH_FOUNDER):
         case(200027, "a branch passes an absent share's part", staged_in="test_shares", scenario=CAMPAIGN),
         case(202084, "the power fails during encoding", staged_in="test_rare_situations", scenario=CAMPAIGN),
         case(202085, "two voters' devices hang", staged_in="test_rare_situations", scenario=CAMPAIGN),
+        case(410014, "the founder is off after it has moved alone", scenario=CHANGING),
+        case(410024, "eight members follow two changes", staged_in="test_plan_changes", scenario=CHANGING),
     ],
 )
 def test_seed_passes(scenario, seed):

@@ -86,7 +86,7 @@ def test_unmerged_steps_reach_the_model_of_the_next_run(how):
         await until(lambda: all(height(node) for node in nodes) and unmerged_tokens_of(member), 200)
         await trio.sleep(10)
         await member.mode.checkpointer.take()
-        marks = quadratic_marks(2 * MARKS, world.spec, MARKED_PROBLEM.dimension)
+        marks = quadratic_marks(MARKS, world.spec, MARKED_PROBLEM.dimension)
         unmerged = marks.found_in(member.mode.trainer.read()) & ~marks.found_in(global_weights_of(member))
         assert unmerged.sum() >= 4
         if how == "killed":
