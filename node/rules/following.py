@@ -65,7 +65,7 @@ def needs_consent(spec: RunSpec, successor: RunSpec) -> list[str]:
     budget, new_budget = (each.schedule.traffic_bytes_max or math.inf for each in (spec, successor))
     reasons = {
         "it trains another model": successor.model != spec.model,
-        "it may use more traffic": new_budget > budget or successor.share_left > spec.budget_share,
+        "it may use more traffic": new_budget > budget or successor.share_left > spec.share_left,
         "it protects your records less": bool(spec.privacy) and successor.privacy != spec.privacy,
         "it reads files of yours that the run did not": _own_data(successor) not in (None, _own_data(spec)),
     }
@@ -91,7 +91,7 @@ def following(spec: RunSpec, round_: MergeRound, wall_time_s: float) -> FollowsS
         first=spec.follows.first if spec.follows else canonical_bytes(spec),
         rank=(_rank(spec) // RANKS_PER_CHANGE + 2) * RANKS_PER_CHANGE - 1 - max(0, int(wall_time_s)),
         merge=round_.parent.hex(),
-        share_left=spec.budget_share * (1 - Schedule.of(spec).fraction_at(round_.point)),
+        share_left=spec.share_left * (1 - Schedule.of(spec).fraction_at(round_.point)),
         seats=tuple(seats[:SEATS_MAX]),
     )
 
