@@ -19,8 +19,7 @@ COST_S_MAX = 600.0
 async def change(swarm: Swarm) -> None:
     """The plan changes in the middle of a merge. Its cost is the time for which no step reaches the model."""
     world, machines = swarm.world, swarm.machines
-    await swarm.found(1)
-    await swarm.admit(machines[1:])
+    await swarm.found(len(machines))
     await swarm.mid_merge()
     world.reload_s, world.fault_free_since_s = RELOAD_S, None
     seen, steward = swarm.observe(), node_of(swarm.founder)
