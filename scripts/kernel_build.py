@@ -72,7 +72,13 @@ def native(tags: Sequence[str]) -> Compiler:
     """Return the compiler for this machine, which supports the platform ``tags``: ``CC``, ``cc``, or else zig."""
     named, known = os.environ.get("CC"), [tag for tag in ZIG_TARGETS if tag in tags]
     # On Windows, MSVC cannot compile the kernels, and MinGW's gcc does not align the stack for AVX.
-    if known and ("win_amd64" in known or not (named or shutil.which("cc"))):
+    if known and ("win_amd64" in known or not (named or _has_cc())):
         return zig(known[0])
     cc = shlex.split(named or "cc")
     return Compiler(cc, [*cc, "-shared", "-o", "{}"], platform.machine() == "x86_64")
+
+
+def _has_cc() -> bool:
+    if sys.platform == "darwin":  # Without Apple's tools, cc only opens a window that offers them.
+        return not subprocess.run(["/usr/bin/xcode-select", "--print-path"], capture_output=True).returncode
+    return shutil.which("cc") is not None

@@ -81,9 +81,19 @@ def _fill(environment: Path, source: Source, build: str | None) -> None:
     url = Path(address).as_uri() if os.path.exists(address) else address
     package = f"gossamer[huggingface,4bit{',triton' if build else ''}] @ {url}"
     torch = _torch_arguments(environment, build)
+    zig_cache = str(environment.parents[1] / "zig")
     # uv would split a path with spaces here.
     options = "--python", environment, "--directory", environment, "--excludes", excluded.name
-    _uv("pip", "install", *options, "--refresh-package", "gossamer", *torch, package)
+    _uv(
+        "pip",
+        "install",
+        *options,
+        "--refresh-package",
+        "gossamer",
+        *torch,
+        package,
+        ZIG_GLOBAL_CACHE_DIR=zig_cache,
+    )
     _say("Checking that it starts")
     _run(program_in(environment, "python"), "-I", "-c", IMPORTS)
     source.write(environment)
