@@ -55,6 +55,10 @@ def update(
     result = {"source": source.address, "version": source.version, "changed": current != before}
     outcome = "installed" if current != before else "unchanged"
     common.print(result, escape(f"{outcome} {source.address} {source.version}"))
+    if source.is_wheel and current == before and not to:
+        common.hint(
+            "next      a wheel does not say what is newer; name a release: gossamer update --to VERSION"
+        )
     if status is not None:
         _restart(common, installation, status)
 
@@ -72,7 +76,7 @@ def _install(installation: Installation, source: Source) -> None:
         raise GossamerError(
             f"the update failed, and version {VERSION} is still installed",
             why="see the messages above; a running node has not been interrupted",
-            fix="try again: gossamer update",
+            fix="remove the cause, and repeat this command",
         )
 
 
@@ -80,13 +84,25 @@ def _restart(common: CommandContext, installation: Installation, status: NodeSta
     """Restart the node if it is older than the current version."""
     import psutil
 
-    node = psutil.Process(status.pid)
-    if node.create_time() > installation.current_file.stat().st_mtime:
+    try:
+        node = psutil.Process(status.pid)
+        began_unix_s, words, environment, folder = (
+            node.create_time(),
+            node.cmdline(),
+            node.environ(),
+            node.cwd(),
+        )
+    except psutil.Error as error:
+        raise GossamerError(
+            "the running node still has its earlier version",
+            why=f"this command cannot see how it was started: {error}",
+            fix="gossamer stop --hand-over    then, unless a service restarts it: gossamer run",
+        ) from error
+    if began_unix_s > installation.current_file.stat().st_mtime:
         return
-    if "--for-program" in node.cmdline():
+    if "--for-program" in words:
         common.hint("note      the running node belongs to a program, and keeps that program's version")
         return
-    environment, folder = node.environ(), node.cwd()
     hand_over_node(common)
     if is_service(environment):
         common.hint(f"resumed   the service runs version {await_node(common).version}")

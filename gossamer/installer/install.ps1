@@ -22,6 +22,7 @@ function Invoke-Dulwich($folder) { # It does the work of git, which may be missi
 function Install-Gossamer($source, $version) {
     if (-not $source) { throw 'usage: install.ps1 SOURCE [VERSION]' }
     "Installing Gossamer from $source into $root"
+    $ProgressPreference = 'SilentlyContinue'
     $before = $env:UV_CACHE_DIR, $env:UV_PYTHON_INSTALL_DIR, $env:UV_UNMANAGED_INSTALL
     $work = Join-Path ([IO.Path]::GetTempPath()) ([IO.Path]::GetRandomFileName())
     try {
