@@ -498,6 +498,10 @@ def stewards_text(peers: Sequence[str], names: Mapping[str, str]) -> str:
     )
 
 
+def nothing_to_change_from() -> GossamerError:
+    return GossamerError("the run has no merge yet to go on from", fix="ask for one: gossamer merge now")
+
+
 def cannot_roll_back() -> GossamerError:
     return GossamerError(
         "this run keeps no earlier merges to return to",

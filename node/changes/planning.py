@@ -22,7 +22,7 @@ from gossamer.node.planning.teaching.added_text import with_added_source
 from gossamer.node.runs.past_runs import past_run
 from gossamer.node.runs.stored_run import StoredRun, step_at
 from gossamer.node.shared_data.pinning_pairs import read_run_pairs, with_pairs, with_pairs_checked_in
-from gossamer.node.status import NodeStatus
+from gossamer.node.status import NodeStatus, nothing_to_change_from
 from gossamer.training.data.evaluation.pair_columns import PairColumns
 from gossamer.training.spec.card import CardSpec
 from gossamer.training.spec.models import HuggingFaceSpec
@@ -100,6 +100,8 @@ def _changeable(home: Home, status: NodeStatus, request: ChangeRequest) -> Store
         raise not_entitled(
             status.stewards.peers if status.stewards else (), spec.founder or "", "change the plan"
         )
+    if status.last_merge is None and not spec.start:
+        raise nothing_to_change_from()
     is_tuned = isinstance(spec.model, HuggingFaceSpec)
     if request.data is not None and not (spec.shared_data and is_tuned):
         raise UsageError(

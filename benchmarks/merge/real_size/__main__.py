@@ -51,6 +51,7 @@ DEFAULT_CASES = (
     "launch-members32-public",
     "launch-members32-public-slowdown6",
     "orphaned-members4-public",
+    "change-members32-public",
     *CRASHES,
 )
 

@@ -46,6 +46,8 @@ from gossamer.training.tokens.run_rules import with_run_rules
 
 NEW, EARLIER = "new text", EARLIER_TEXT
 """The labels of the two sources."""
+ADDED = "added text"
+"""The beginning of the label of a source that a change of plan has added."""
 EARLIER_SHARE_MAX = 0.1
 """The earlier text has this share of the tokens, or its share of the bytes if that is less."""
 NEW_BYTES_MIN = 4096
@@ -154,7 +156,7 @@ def with_added_source(
     original = spec_from_bytes(past.follows.first) if past.follows else past
     left, whole = spec.train.steps, original.train.steps * original.shared_sources[0][1]
     extra = math.ceil(whole * min(ADDED_FACTOR_MAX, section.size_bytes / first.size_bytes))
-    kept, label = left / (left + extra), f"added text {len(spec.shared_sources)}"
+    kept, label = left / (left + extra), f"{ADDED} {len(spec.shared_sources)}"
     fields: dict[str, Any] = structs.asdict(section) | {"label": label}
     added = MixedSourceSpec(source=source, share=round(min(1 - kept, SHARE_MAX), 6), **fields)
     mixed = (
@@ -172,6 +174,11 @@ def with_added_source(
     return spec, mixed_location(spec, [stored, *(each.location for each in stored.mixed), place])
 
 
+def _is_taught(label: str) -> bool:
+    """Return whether a further source is more of the run's own text, and not other data that is mixed in."""
+    return label == EARLIER or label.startswith(ADDED)
+
+
 def _source_of(spec: RunSpec) -> Source:
     return "jsonl" if isinstance(spec.data, JsonlDataSpec) else "text"
 
@@ -180,7 +187,7 @@ def _earlier_text(past: RunSpec, stored: DataLocation, *, all_sources: bool = Fa
     location = with_run_rules(stored, past)
     sources = [(_source_of(past), location)]
     sources += [
-        (each.source, each.location) for each in location.mixed if all_sources or each.label == EARLIER
+        (each.source, each.location) for each in location.mixed if all_sources or _is_taught(each.label)
     ]
     pins = [held_out_passages(*each, is_mixed=bool(location.mixed)) for each in sources]
     documents = (each for pair in sources for _, each in _documents(UserData(*pair, ReadReport())))
@@ -250,7 +257,9 @@ def _mixed(
 ) -> tuple[RunSpec, DataLocation]:
     """Add the earlier text, and the other sources of ``past`` with the shares that they had."""
     assert spec.shared_data is not None
-    kept = [pair for pair in zip(stored.mixed, past.mixed_sources, strict=True) if pair[0].label != EARLIER]
+    kept = [
+        pair for pair in zip(stored.mixed, past.mixed_sources, strict=True) if not _is_taught(pair[0].label)
+    ]
     kept = kept[: SOURCES_MAX - 2]
     source, section = second
     share = float(f"{source.share * first_share(each.share for each, _ in kept):.2g}")

@@ -12,6 +12,7 @@ from gossamer.node.mode import Mode
 from gossamer.node.node import Node
 from gossamer.node.peers.stewards import publish_now
 from gossamer.node.rules.following import first_round, later_plan
+from gossamer.node.status import nothing_to_change_from
 from gossamer.node.weights.merging.global_state import GlobalState
 from gossamer.training.spec.schedules import Schedule
 
@@ -47,7 +48,7 @@ def _is_shared(node: Node[Mode], merger: Merger) -> bool:
 
 def _check(node: Node[Mode], merger: Merger, held: GlobalState, *, is_stale: bool) -> None:
     if (head := merger.head_record) is None and not node.spec.start:
-        raise GossamerError("the run has no merge yet to go on from", fix="ask for one: gossamer merge now")
+        raise nothing_to_change_from()
     if head and head.record.point >= len(Schedule.of(node.spec).merge_points):
         raise GossamerError(
             "the run has finished",

@@ -1,5 +1,6 @@
 """What ``train change`` plans and refuses, and how a notice is shown."""
 
+import json
 import re
 
 import pytest
@@ -13,6 +14,7 @@ from gossamer.node.status import EMPTY_STATUS, NoticeStatus
 from gossamer.training.spec.run_spec import spec_as_toml, spec_from_bytes
 from tests.cli.commands.planning.new_models import starts as starts
 from tests.cli.commands.planning.taught_runs import started, text_of, write
+from tests.cli.fake_node import MERGE
 
 OLD, NEW = range(1000, 1600), range(2000, 2300)
 
@@ -26,7 +28,7 @@ def running(gossamer, home, monkeypatch):
         spec = past_run(home, run := home.last_run()).spec
         if method == "status":
             facts = {"peer": spec.founder, "phase": "training", "steps_total": 100, "remaining_s": 600.0}
-            return replace(EMPTY_STATUS, run_id=run.hex(), **facts)
+            return replace(EMPTY_STATUS, run_id=run.hex(), last_merge=MERGE, **facts)
         asked.append(spec_from_bytes(params.spec))
         return {"run": "0" * 64, "steps": asked[-1].train.steps}
 
@@ -70,6 +72,22 @@ def test_added_text_gets_as_many_epochs_and_the_held_out_text_stays(
     read = run.read(20)
     assert len(read & set(NEW)) > 0.7 * len(NEW)
     assert not read & held
+
+
+def test_a_later_continuation_counts_the_added_text_as_taught(gossamer, home, running):
+    _, asked = running("--share-data")
+    write("text/new.txt", text_of(NEW))
+    assert gossamer("train", "change", "--data=text", "--yes").code == ExitCode.OK
+    write("changed.toml", spec_as_toml(asked[0]))
+    run = started(home, "changed.toml", epochs=1)
+    held = run.held_out() | run.held_out_of_second_source()
+    write("text/newer.txt", newer := text_of(range(3000, 3300)))
+    facts = json.loads(
+        gossamer("train", "continue", "more.toml", "--data=text", "--share-data", "--json").out
+    )
+    assert facts["added_text"]["new_bytes"] == len(newer)
+    assert [each["label"] for each in facts["mix"]] == ["new text", "earlier text"]
+    assert not started(home, "more.toml").read(40) & held
 
 
 def test_it_shows_the_change_and_its_cost_and_asks(gossamer, running):
