@@ -186,6 +186,8 @@ def main(arguments: Sequence[str] | None = None) -> int:
     arguments = sys.argv[1:] if arguments is None else list(arguments)
     if arguments[:1] == ["--version"]:  # The conventional spelling.
         arguments[0] = "version"
+    # Windows runs gossamer.exe as an archive. importlib.metadata would keep it open, and no update could replace it.
+    sys.path[:] = [entry for entry in sys.path if not entry.lower().endswith(".exe")]
     use_large_pages()
     prepare_output()
     if isinstance(sys.stdout, io.TextIOWrapper):

@@ -142,3 +142,9 @@ def test_any_other_node_resumes_here_with_its_environment(
 
 def test_another_kind_of_installation_is_left_alone(gossamer) -> None:
     assert "as you installed it" in gossamer("update").err
+
+
+def test_no_command_keeps_the_windows_launcher_open(gossamer, monkeypatch) -> None:
+    monkeypatch.setattr(sys, "path", [r"C:\bin\gossamer.EXE", *(before := sys.path)])
+    assert gossamer("version").code == 0
+    assert sys.path == before
