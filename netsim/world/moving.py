@@ -8,7 +8,6 @@ import torch
 from torch import Tensor
 
 from gossamer.common.buffers import Data
-from gossamer.common.limits import Limits
 from gossamer.gossip.blobs.manifests import BlobMissing
 from gossamer.gossip.blobs.store import BlobStore
 from gossamer.gossip.discovery.address_book import AddressBook
@@ -21,11 +20,12 @@ from gossamer.node.changes.deciding import change_plan
 from gossamer.node.changes.entering import KEPT, keep_decisions
 from gossamer.node.downloads.plan_follower import PlanFollower
 from gossamer.node.downloads.providers import BaseProviders
+from gossamer.node.peers.contact import parse_bootstrap
 from gossamer.node.planning.remaining_run import rest_of
 from gossamer.node.runs.lineage import training_after
 from gossamer.node.runs.past_runs import PastRun
 from gossamer.node.runs.stored_run import StoredRun, step_at
-from gossamer.node.runtime import Runtime
+from gossamer.node.runtime import NodeOptions, Runtime
 from gossamer.node.weights.mode import WeightsNode
 from gossamer.training.codecs.codec import tensor_in
 from gossamer.training.inner.learner import Learner
@@ -69,18 +69,19 @@ async def initial_weights(
     store: BlobStore,
     learner: Learner,
     follow: Callable[[], None],
-    limits: Limits,
+    options: NodeOptions,
 ) -> Tensor:
     """Return the weights that the run of ``learner`` starts from, which may have to be fetched."""
     ref, spec = _start_of(learner.spec, learner, disk), learner.spec
     store.pin(ref, "base")
     with contextlib.suppress(BlobMissing):
         return tensor_in(await store.get(ref), torch.float32)
+    limits = options.limits
     book = AddressBook(runtime.disk, local=runtime.signer.peer, limits=limits, rng=runtime.rng)
     await book.load()
     providers = BaseProviders(
         transport=runtime.transport,
-        seeds=[info for peer in book.peers() if (info := book.get(peer))],
+        seeds=[*parse_bootstrap(options.bootstrap, limits), *filter(None, map(book.get, book.peers()))],
         run=run_id(spec),
         agent="netsim",
         limits=limits,

@@ -428,7 +428,7 @@ class World:
             )
             blobs = open_blobs(runtime.transport, runtime.disk, options)
             blobs.store = store_on(runtime.disk, self.scale, options.store_bytes_max)
-            if machine.spec.follows and not await self._load_start(machine, runtime, blobs):
+            if machine.spec.follows and not await self._load_start(machine, runtime, options, blobs):
                 return
             paused = await starts_paused(runtime, options)
             machine.node = self._build(machine, runtime, options, state, paused, blobs)
@@ -441,7 +441,9 @@ class World:
             machine.started.set()
             await machine.node.run()
 
-    async def _load_start(self, machine: SimMachine, runtime: Runtime, blobs: BlobServer) -> bool:
+    async def _load_start(
+        self, machine: SimMachine, runtime: Runtime, options: NodeOptions, blobs: BlobServer
+    ) -> bool:
         """Return False if the plan has changed again."""
         await blobs.store.load()
         blobs.serve()
@@ -450,9 +452,8 @@ class World:
                 await trio.sleep(self.reload_s)
             if machine.trains:
                 learner = self._learner(machine)
-                limits = self.network.limits
                 machine.start = await initial_weights(
-                    runtime, machine.disk, blobs.store, learner, starting.cancel, limits
+                    runtime, machine.disk, blobs.store, learner, starting.cancel, options
                 )
         return not starting.cancel_called
 

@@ -38,8 +38,10 @@ TIME_SHARE = 0.005
 """The share of the time that evaluations of ordinary merges may take."""
 FIRST_GUESS_S = 1.0
 """The assumed duration of an evaluation, until one has been timed."""
-CHECKS_MAX = 4
-"""Limit on the proposals of one round that are evaluated. Further ones count as harmful."""
+CHECKS_MAX = 32
+"""Limit on the proposals of one round that are evaluated. Further ones count as harmful, which may discard all steps
+since the last merge. On a bad link, an honest round has about one for each member.
+"""
 NOISY_FACTOR = 1.5
 NOISY_MERGES = 2
 """Early in a run, honest merges can briefly raise the loss. This many, each within that factor, cause no warning."""

@@ -41,6 +41,8 @@ def case(seed, situation, *, staged_in=None, scenario=WITH_FOUNDER):
         case(202085, "two voters' devices hang", staged_in="test_rare_situations", scenario=CAMPAIGN),
         case(410014, "the founder is off after it has moved alone", scenario=CHANGING),
         case(410024, "eight members follow two changes", staged_in="test_plan_changes", scenario=CHANGING),
+        case(420065, "a joiner moves before it has saved an address", scenario=CHANGING),
+        case(420078, "an honest round has more than four proposals", scenario=CHANGING),
     ],
 )
 def test_seed_passes(scenario, seed):
