@@ -15,6 +15,8 @@ import torch
 
 CAPABILITY_MIN = (7, 0)
 """PyTorch does not use Triton on older NVIDIA cards."""
+FP_FUSION = "TRITON_DEFAULT_FP_FUSION", "1"
+"""This is the default, but Triton 3.9 warns if the variable is unset."""
 ZIG_CC = Path(sys.executable).with_name("gossamer-cc")
 
 
@@ -27,9 +29,7 @@ class CompilerObstacle(msgspec.Struct, frozen=True):
 
 def prepare_triton() -> None:
     """Call this before Triton compiles anything."""
-    os.environ.setdefault(
-        "TRITON_DEFAULT_FP_FUSION", "1"
-    )  # The default, but Triton 3.9 warns if it is unset.
+    os.environ.setdefault(*FP_FUSION)
     if sys.platform == "linux" and not _has_system_compiler() and _has_zig():
         os.environ["CC"] = str(ZIG_CC)
 
