@@ -235,7 +235,7 @@ class Node[M: Mode]:
             nursery.start_soon(self._announce_address_changes)
             nursery.start_soon(self.fetcher.partial_downloads.run_expiry)
             self.mode.start(nursery)
-            nursery.start_soon(self.contact.follow_plan, self)
+            self.contact.follow_plan(self)
             await self._stopping.wait()
             self.is_handing_over |= bool(later_plan(self.spec, self.contact.stewardship.saved))
             self.phase = Phase.STOPPING

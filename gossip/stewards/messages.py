@@ -117,4 +117,4 @@ class KnownDecisions(GossipMessage, frozen=True, kw_only=True):
 
     decisions: DecisionList
     run: Hash | UnsetType = UNSET
-    """The sender's run, which may be an earlier or a later one than the receiver's."""
+    """The sender's run, unless that is the first. It may be earlier or later than the receiver's."""

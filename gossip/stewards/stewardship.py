@@ -10,6 +10,7 @@ from collections.abc import Callable, Iterable
 from dataclasses import replace
 
 import trio
+from msgspec import UNSET
 
 from gossamer.common.errors import GossamerError, MalformedMessage
 from gossamer.gossip.disk import Disk
@@ -43,10 +44,16 @@ async def load_decisions(disk: Disk, none: Decisions) -> Decisions:
     return none.including(stored.decisions if stored else ())
 
 
+def message_of(known: Decisions) -> KnownDecisions:
+    return KnownDecisions(decisions=known.entries, run=known.run if known.first else UNSET)
+
+
 def with_received(known: Decisions, message: KnownDecisions, signer: Signer) -> Decisions:
     """Return ``known`` with those decisions of a peer that apply to this run. Raises ForgedDecision."""
     theirs = replace(known, entries=message.decisions)
-    return known.verified(theirs.entries if message.run == known.run else theirs.lasting, signer)
+    return known.verified(
+        theirs.entries if (message.run or known.first or known.run) == known.run else theirs.lasting, signer
+    )
 
 
 class Stewardship:
@@ -64,8 +71,7 @@ class Stewardship:
         self._saving = trio.Lock()
         self._nursery: trio.Nursery | None = None
         self._learned = ChangeNotifier()
-        self.stored = ChangeNotifier()
-        """Notified whenever ``saved`` has changed."""
+        self.on_saved: Callable[[], None] = lambda: None
         self.on_change: Callable[[Decisions], None] = lambda before: None
         """Puts changed decisions into effect. It must not block."""
 
@@ -172,7 +178,7 @@ class Stewardship:
             if (known := self.known) is not self.saved:
                 await FILE.write(self._disk, KnownDecisions(decisions=known.entries))
                 self.saved = known
-                self.stored.notify()
+                self.on_saved()
 
     async def _send_to_all(self, nursery: trio.Nursery) -> None:
         """Peers of other runs may be connected too. A blocked member completes no handshake, but is told."""
@@ -209,7 +215,7 @@ class Stewardship:
         return self._message()
 
     def _message(self) -> KnownDecisions:
-        return KnownDecisions(decisions=self.known.entries, run=self.known.run)
+        return message_of(self.known)
 
     def _learn_from(self, peer: PeerId, message: KnownDecisions) -> None:
         try:

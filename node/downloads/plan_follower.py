@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from gossamer.common.errors import GossamerError
 from gossamer.gossip.disk import Disk
 from gossamer.gossip.stewards.messages import DECISIONS_PROTOCOL, KnownDecisions
-from gossamer.gossip.stewards.stewardship import FILE, load_decisions, with_received
+from gossamer.gossip.stewards.stewardship import FILE, load_decisions, message_of, with_received
 from gossamer.node.rules.following import later_plan, no_decisions
 from gossamer.p2p.identity.keys import Signer
 from gossamer.p2p.streams.rpc import call
@@ -26,7 +26,7 @@ class PlanFollower:
     async def ask(self, transport: Transport, peer: PeerId, timeout_s: float) -> None:
         """Exchange decisions with a member of an earlier or a later run."""
         known = await load_decisions(self.disk, no_decisions(self.spec))
-        own = KnownDecisions(decisions=known.entries, run=known.run)
+        own = message_of(known)
         with contextlib.suppress(GossamerError, OSError):  # The next hello tries again.
             reply = await call(transport, peer, DECISIONS_PROTOCOL, own, KnownDecisions, timeout_s=timeout_s)
             if later_plan(self.spec, known := with_received(known, reply, self.signer)):

@@ -171,11 +171,10 @@ class Contact:
         await self.book.load()
         await self.stewardship.load()
 
-    async def follow_plan(self, owner: LocalPeer) -> None:
-        """Stop ``owner`` once a change of plan is stored."""
-        while not later_plan(self.spec, self.stewardship.saved):
-            await self.stewardship.stored.wait()
-        if not owner.is_stopping:
+    def follow_plan(self, owner: LocalPeer) -> None:
+        """Stop ``owner`` if a change of plan is stored, now or later."""
+        self.stewardship.on_saved = partial(self.follow_plan, owner)
+        if later_plan(self.spec, self.stewardship.saved) and not owner.is_stopping:
             log.info("the plan has changed, so this node moves to the next run", brief=True)
             owner.stop()
             self.is_following = True

@@ -145,8 +145,7 @@ def test_the_ledger_goes_on_from_the_spent_budget(unpack, ask, resume):
     assert (stored.epsilon, stored.epsilon_max, stored.steps) == (pytest.approx(1.92, abs=0.005), 3, 42)
 
     trainer = resume("epsilon-a")
-    # The stored bound covers the steps up to the next report. A restart counts only the 42 that were taken.
-    assert trainer.privacy.epsilon == pytest.approx(1.874, abs=0.005)
+    assert trainer.privacy.epsilon == stored.epsilon  # A figure that has been shown never falls.
     assert_trains_on(trainer)
     spent = ledger.spent(run)
     assert (spent.epsilon_max, spent.steps) == (3, 43)

@@ -34,6 +34,7 @@ from gossamer.gossip.merge.rules.blob_sizes import MergeRules, MergeShape
 from gossamer.gossip.merge.rules.record import ranking
 from gossamer.gossip.messages import BlobRef
 from gossamer.gossip.reputation import PeerReputation
+from gossamer.gossip.stewards.decisions import Decisions
 from gossamer.gossip.stewards.stewardship import Stewardship
 from gossamer.netsim.world.network import SimHost, SimNetwork, open_sim_network
 from gossamer.p2p.transport import PeerDown, PeerId, PeerUp, ProtocolName, StreamHandler
@@ -309,7 +310,9 @@ class Member:
                 branches=self.numbers,
                 disk=self.disk,
                 shape=shape,
-                stewardship=Stewardship(swarm, self.disk, named=(), wall_time_s=trio.current_time),
+                stewardship=Stewardship(
+                    swarm, self.disk, Decisions(swarm.run, ()), wall_time_s=trio.current_time
+                ),
                 is_near=lambda point, proposer: point <= POINTS,
                 announce=lambda: VotingStatus(incarnation=0, sequence=0, departure=0),
             )

@@ -55,7 +55,7 @@ async def test_founder_blocks_rolls_back_sets_a_deadline_and_goes_offline(
                 invited = json.loads(await output_of(stays, "invite", "--json"))
                 assert invited["join_options"].split() == list(public)
                 preview = await output_of(stays, "swarms", "show", invited["invite"])
-                assert f"Ada ({founder.peer[-8:]}) can end the run" in preview
+                assert f"Ada ({founder.peer[-8:]}) can change the plan, end the run" in preview
                 await check_that_only_the_founder_decides(founder, stays)
 
                 assert "is blocked from the run" in await output_of(founder, "peers", "block", blocked.peer)

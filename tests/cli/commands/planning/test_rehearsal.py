@@ -45,7 +45,8 @@ def test_a_testnet_plans_the_same_job_as_the_real_run(gossamer, starts, job):  #
     for arguments in (["run", *INPUTS, *JOBS[job]], real_run):
         done = gossamer(*arguments, "--bootstrap", ENTRY)
         assert done.code == ExitCode.OK, done.err
-    rehearsed = replace(plan.spec, stewards=starts[0].spec.stewards)  # A testnet has a key of its own.
+    real = starts[0].spec  # A testnet has a key of its own.
+    rehearsed = replace(plan.spec, stewards=real.stewards, founder=real.founder)
     assert [each.spec for each in starts] == [rehearsed, rehearsed]
 
 
