@@ -6,7 +6,7 @@ what the other side knows, so a steward need not stay online.
 
 import contextlib
 import math
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import replace
 
 import trio
@@ -28,7 +28,6 @@ from gossamer.gossip.stewards.messages import (
     LimitPace,
 )
 from gossamer.gossip.stored_file import SEALED_CBOR, StoredFile
-from gossamer.p2p.identity.keys import Signer
 from gossamer.p2p.transport import PeerId
 
 FILE = StoredFile("decisions", KnownDecisions, SEALED_CBOR)
@@ -48,12 +47,10 @@ def message_of(known: Decisions) -> KnownDecisions:
     return KnownDecisions(decisions=known.entries, run=known.run if known.first else UNSET)
 
 
-def with_received(known: Decisions, message: KnownDecisions, signer: Signer) -> Decisions:
-    """Return ``known`` with those decisions of a peer that apply to this run. Raises ForgedDecision."""
-    theirs = replace(known, entries=message.decisions)
-    return known.verified(
-        theirs.entries if (message.run or known.first or known.run) == known.run else theirs.lasting, signer
-    )
+def applying_to(known: Decisions, message: KnownDecisions) -> Sequence[Decision]:
+    """Return those decisions of a peer that concern the run of ``known``. Their signatures are not checked yet."""
+    is_same_run = (message.run or known.first or known.run) == known.run
+    return message.decisions if is_same_run else replace(known, entries=message.decisions).lasting
 
 
 class Stewardship:
@@ -219,6 +216,6 @@ class Stewardship:
 
     def _learn_from(self, peer: PeerId, message: KnownDecisions) -> None:
         try:
-            self._adopt(with_received(self.known, message, self._swarm.signer))
+            self.learn(applying_to(self.known, message))
         except ForgedDecision as error:
             self._swarm.report(peer, "signature", error.what)

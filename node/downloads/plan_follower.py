@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from gossamer.common.errors import GossamerError
 from gossamer.gossip.disk import Disk
 from gossamer.gossip.stewards.messages import DECISIONS_PROTOCOL, KnownDecisions
-from gossamer.gossip.stewards.stewardship import FILE, load_decisions, message_of, with_received
+from gossamer.gossip.stewards.stewardship import FILE, applying_to, load_decisions, message_of
 from gossamer.node.rules.following import later_plan, no_decisions
 from gossamer.p2p.identity.keys import Signer
 from gossamer.p2p.streams.rpc import call
@@ -29,6 +29,6 @@ class PlanFollower:
         own = message_of(known)
         with contextlib.suppress(GossamerError, OSError):  # The next hello tries again.
             reply = await call(transport, peer, DECISIONS_PROTOCOL, own, KnownDecisions, timeout_s=timeout_s)
-            if later_plan(self.spec, known := with_received(known, reply, self.signer)):
+            if later_plan(self.spec, known := known.verified(applying_to(known, reply), self.signer)):
                 await FILE.write(self.disk, KnownDecisions(decisions=known.entries))
                 self.follow()

@@ -14,11 +14,10 @@ from gossamer.gossip.stewards.messages import (
     BlockPeers,
     ChangePlan,
     EndRun,
-    KnownDecisions,
     LimitPace,
     Notice,
 )
-from gossamer.gossip.stewards.stewardship import with_received
+from gossamer.gossip.stewards.stewardship import applying_to, message_of
 from gossamer.netsim.plan.jobs import ONE_EPOCH
 from gossamer.netsim.world.world import ed25519_signer
 from gossamer.node.estimates.traffic_budget import TrafficBudget
@@ -101,9 +100,7 @@ def test_a_steward_that_was_appointed_in_a_missed_run_is_believed():
     middle = after(PUBLIC)
     known = signed(middle, Appoint(peer=SECOND.peer), LimitPace(point=1, points_per_day=1))
     known = known.deciding(plan_of(last := after(middle)), SECOND, 200.0)
-    heard = with_received(
-        no_decisions(PUBLIC), KnownDecisions(decisions=known.entries, run=known.run), VISITOR
-    )
+    heard = no_decisions(PUBLIC).verified(applying_to(no_decisions(PUBLIC), message_of(known)), VISITOR)
     assert successor_in(later_plan(PUBLIC, heard), PUBLIC) == last
     assert heard.latest(LimitPace) is None
 
