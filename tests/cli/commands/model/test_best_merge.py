@@ -75,7 +75,7 @@ async def test_best_merge_is_offered_and_used(gossamer, home, tmp_path, monkeypa
     monkeypatch.setattr(
         "gossamer.node.daemon.trainer_process.MODULE", "tests.cli.commands.model.memorizing_trainer"
     )
-    monkeypatch.setattr(TimeBudget, "allows_measurement", lambda _: True)
+    monkeypatch.setattr(TimeBudget, "wait_s", 0.0)
     wait_for_an_early_merge(monkeypatch)
     prepare_home(home)
     text = tmp_path / "text.txt"
