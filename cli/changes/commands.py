@@ -21,7 +21,6 @@ from gossamer.cli.inputs.new_run_options import (
 )
 from gossamer.cli.inputs.settings import PlanningFlags
 from gossamer.common.errors import GossamerError, UsageError
-from gossamer.gossip.stewards.messages import NOTICE_CHARS_MAX
 from gossamer.node.planning.request import LengthRequest
 from gossamer.node.status import NodeStatus
 from gossamer.training.spec.run_spec import canonical_bytes
@@ -111,14 +110,13 @@ def change(
 
 def notice(
     common: CommandContext,
-    text: Annotated[
-        str, typer.Argument(help=f'Up to {NOTICE_CHARS_MAX} characters. "" withdraws the last notice.')
-    ],
+    text: Annotated[str, typer.Argument(help='One short line. "" withdraws the last notice.')],
 ) -> None:
     """Show a line on every member's terminal, status and dashboard, until the next one replaces it.
 
     Only a steward, or the founder of a private run, can do this.
     """
+    from gossamer.gossip.stewards.messages import NOTICE_CHARS_MAX
     from gossamer.node.daemon.control.socket import PostNotice
 
     text = " ".join(text.split())

@@ -244,10 +244,11 @@ def continue_last(
     elif not spec.one_byte:
         lines += view.continuation_lines(plan, spec)
     if past.step < past.spec.train.steps and not (remaining or past.spec.one_byte):
+        adds_data = share_data or (past.spec.shared_data and data)
+        how = "start it, and: gossamer train change --data PATH" if adds_data else "add --remaining"
         lines += [
             "note     that run is unfinished, but the schedule starts over",
-            f"         to keep its last {past.spec.train.steps - done:,} steps and its members, start it, and:"
-            " gossamer train change",
+            f"         to take only its last {past.spec.train.steps - done:,} steps, {how}",
         ]
     if past.spec.shared_data and not spec.shared_data:
         lines.append(

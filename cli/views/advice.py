@@ -28,6 +28,8 @@ COMMANDS = (
         "eval",
         "chat",
         "sample",
+        "notice",
+        "picture",
         "start",
         "pause",
         "resume",

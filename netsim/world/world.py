@@ -378,6 +378,7 @@ class World:
         machine.supervised = False
 
     async def _follow_plan(self, machine: SimMachine) -> None:
+        machine.spec = machine.spec if machine.spec.follows else self.spec
         has_plan = b"ChangePlan" in (
             machine.disk.peek(DECISIONS.path) or b""
         )  # Other starts take no operation.

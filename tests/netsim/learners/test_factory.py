@@ -38,14 +38,21 @@ dataset = "digits"
 """)
 
 
-def machine(number: int, seed: int = 0) -> SimMachine:
+def machine(scenario: Scenario, number: int, seed: int = 0) -> SimMachine:
     identity = StubSigner(machine_peer(seed, number), world_key(seed))
-    return SimMachine(number=number, identity=identity, disk=SimDisk(), compute=SimCompute(), costs=Costs())
+    return SimMachine(
+        number=number,
+        identity=identity,
+        disk=SimDisk(),
+        compute=SimCompute(),
+        costs=Costs(),
+        spec=scenario.run,
+    )
 
 
 def trainers(scenario: Scenario, count: int, seed: int = 0) -> list[Trainer]:
     build = learner_factory(scenario, seed)
-    return [cast(Trainer, build(machine(number, seed))) for number in range(count)]
+    return [cast(Trainer, build(machine(scenario, number, seed))) for number in range(count)]
 
 
 def rows_seen(trainer: Trainer, batches: int = 100) -> set[bytes]:
@@ -130,9 +137,10 @@ name = "still"
 noise = 0.0
 learning_rate = 1e-9
 """)
-    still = cast(Quadratic, learner_factory(scenario, 0)(machine(0)))
+    still = cast(Quadratic, learner_factory(scenario, 0)(machine(scenario, 0)))
     moving = cast(
-        Quadratic, learner_factory(with_changes(scenario, {"learner.learning_rate": 0.05}), 0)(machine(0))
+        Quadratic,
+        learner_factory(with_changes(scenario, {"learner.learning_rate": 0.05}), 0)(machine(scenario, 0)),
     )
     before = still.read()
     for quadratic in (still, moving):

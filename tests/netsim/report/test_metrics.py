@@ -72,7 +72,9 @@ class StubWorld:
     def _machine(number: int) -> SimMachine:
         identity: Any = SimpleNamespace(peer=f"peer-{number}")
         nothing: Any = None
-        return SimMachine(number=number, identity=identity, disk=nothing, compute=nothing, costs=nothing)
+        return SimMachine(
+            number=number, identity=identity, disk=nothing, compute=nothing, costs=nothing, spec=nothing
+        )
 
     def up(self) -> list[SimMachine]:
         return [machine for machine in self.machines if machine.node is not None]

@@ -128,7 +128,7 @@ async def test_model_is_fetched_from_several_members_and_stored(
         both = holders(ONE, OTHER)
         await SegmentFetch(newcomer.folder, both, None).run()
         assert newcomer.is_complete(directory)
-        assert set(both._fetcher.bytes_fetched) == {ONE, OTHER}
+        assert set(both.fetcher.bytes_fetched) == {ONE, OTHER}
         # The node now serves the model, and needs no peer after a restart.
         assert all(
             newcomer.store.holds(segment.ref) for file in pretrained.weights for segment in segments_of(file)
@@ -266,4 +266,4 @@ async def test_members_supply_what_the_hub_does_not(
         with trio.fail_after(30):
             await SegmentFetch(newcomer.folder, known, SOURCE).run()
         assert newcomer.is_complete(directory)
-        assert bool(known._fetcher.bytes_fetched) is members_needed
+        assert bool(known.fetcher.bytes_fetched) is members_needed

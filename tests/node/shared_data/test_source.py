@@ -110,7 +110,7 @@ async def test_any_member_serves_the_data_and_a_download_resumes(tmp_path, data,
         async with serving(sim, OTHER, second):
             await third.obtain(providers := holders(ONE, OTHER))
     assert third.files() == founder.files()
-    assert providers._fetcher.bytes_fetched.total() == missing > 0
+    assert providers.fetcher.bytes_fetched.total() == missing > 0
 
 
 async def test_the_founder_keeps_a_copy_which_later_runs_reuse(tmp_path, data, autojump_clock, inline):
@@ -124,7 +124,7 @@ async def test_the_founder_keeps_a_copy_which_later_runs_reuse(tmp_path, data, a
             later = await Member(tmp_path / "home", spec, "later").obtain(providers := holders(ONE))
     shutil.rmtree(first.run_folder)
     assert later.files() == files
-    assert providers._fetcher.bytes_fetched.total() == spec.shared_data.listing_bytes
+    assert providers.fetcher.bytes_fetched.total() == spec.shared_data.listing_bytes
 
 
 async def test_other_data_is_neither_used_nor_served(tmp_path, data, autojump_clock, inline, log_entries):
@@ -214,7 +214,7 @@ async def test_a_data_set_is_pinned_and_fetched_from_the_hub_or_from_members(
         async with serving(sim, ONE, founder):
             with another_machine(tmp_path / "third", monkeypatch) as hub:
                 direct = await Member(tmp_path / "direct", spec).obtain(providers := holders(ONE))
-                assert providers._fetcher.bytes_fetched.total() == shared.listing_bytes
+                assert providers.fetcher.bytes_fetched.total() == shared.listing_bytes
                 assert hub.requests
                 assert all(COMMIT in path for path in hub.requests)
             with another_machine(tmp_path / "fourth", monkeypatch):

@@ -4,6 +4,7 @@ import json
 import re
 from pathlib import Path
 
+import msgspec
 import numpy as np
 import pytest
 import torch
@@ -36,10 +37,11 @@ def _skip_timing(monkeypatch: pytest.MonkeyPatch) -> None:
     )
 
 
-def test_new_spec_is_the_default_run_named_after_the_file(tmp_path: Path) -> None:
+def test_new_spec_is_the_default_run_named_after_the_file(tmp_path: Path, home: Home) -> None:
     file = tmp_path / "My Run 1.toml"
     assert main(["train", "new", str(file)]) == ExitCode.OK
-    assert load_run_spec(file) == with_traffic_budget(default_run("my-run-1"), 400 * 10**9)
+    expected = with_traffic_budget(default_run("my-run-1"), 400 * 10**9)
+    assert load_run_spec(file) == msgspec.structs.replace(expected, founder=founder_of(home))
     assert main(["train", "new", str(tmp_path / "b.toml"), "--name", "other"]) == ExitCode.OK
     assert load_run_spec(tmp_path / "b.toml").name == "other"
 
@@ -76,7 +78,7 @@ def test_public_flag_changes_only_the_rules_for_strangers(tmp_path: Path, home: 
         "stewards = [",
     }
     assert f'    "{Identity.load(home.identity_file).peer}",' in added
-    assert set(ours.splitlines()) <= set(all_welcome.splitlines())
+    assert all("founder" in line for line in set(ours.splitlines()) - set(all_welcome.splitlines()))
 
 
 def test_further_stewards_need_a_public_run_and_a_peer_id(tmp_path: Path, home: Home) -> None:
@@ -91,7 +93,9 @@ def test_whoever_continues_a_public_run_becomes_its_steward(home: Home) -> None:
     own, other = founder_of(home), Identity.generate().peer
     for before, after in (([other], (own,)), ([], (own,)), ([other, own], (other, own))):
         assert as_continued(home, for_strangers(default_run("ours"), before)).stewards == after
-    assert as_continued(home, default_run("ours")) == default_run("ours")
+    assert as_continued(home, default_run("ours")) == msgspec.structs.replace(
+        default_run("ours"), founder=own
+    )
 
 
 def test_every_section_has_a_comment(tmp_path: Path) -> None:
@@ -214,7 +218,7 @@ def test_every_section_of_a_fine_tuning_spec_has_a_comment(
     assert "[model.lora]" in lines
     assert all(lines[number - 1].startswith("# ") for number in sections)
     assert [line.partition(" = ")[0] for line in lines if re.match(r"\w+ = ", line)] == [
-        *("name", "recipe", "kind", "context", "rank", "alpha", "target_modules", "source"),
+        *("name", "recipe", "founder", "kind", "context", "rank", "alpha", "target_modules", "source"),
         *("kind", "learning_rate", "warmup_steps", "steps", "batch"),
         "traffic_bytes_max",
     ]

@@ -46,7 +46,7 @@ def node(*interfaces, listening=("/ip4/0.0.0.0/tcp/4100",)):
 
 def invite(own, *members, **request):
     inviter = SimpleNamespace(
-        run_id=bytes(32), swarm_key=None, own_addresses=own, known_addresses=lambda: members
+        first_run_id=bytes(32), swarm_key=None, own_addresses=own, known_addresses=lambda: members
     )
     answer = make_invite(inviter, MakeInvite(**request), lambda: 0)
     addresses = Invite.parse(answer["invite"], now_unix_s=0).addresses
