@@ -186,7 +186,7 @@ async def open_daemon_context(
             )
             startup.problem = relay_problem = _start_relays(services, relays, transport)
             await services.start(serve_control, home.control_socket, startup.handlers)
-            startup.page_url = ""
+            startup.page_url = None if config.dashboard_port else ""
             if config.dashboard_port:
                 # The key is stable across restarts, so that an open dashboard can reconnect.
                 key = blake3(identity.sign("dashboard", b"")).hexdigest(16)

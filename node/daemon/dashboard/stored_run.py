@@ -39,8 +39,8 @@ from gossamer.training.privacy.ledger import Ledger
 from gossamer.training.spec.models import HuggingFaceSpec, describe_model
 
 NODE_POLL_S = 1.0
-FORWARD_S = 4.0
-"""Open pages have this long to ask for the address of a node that has started."""
+FIRST_PAGE_S, FORWARD_S = 15.0, 4.0
+"""How long to wait for an open page to ask for the address of a node that has started, and then for the others."""
 
 
 async def serve_stored_run(home: Home, run: PastRun, config: NodeConfig, show: Callable[[str], None]) -> None:
@@ -75,7 +75,9 @@ async def serve_stored_run(home: Home, run: PastRun, config: NodeConfig, show: C
             if address := await _wait_for_node(home):
                 source.forward_to(address)
                 await model.release()
-                await trio.sleep(FORWARD_S)
+                with trio.move_on_after(FIRST_PAGE_S):
+                    await source.was_asked.wait()
+                    await trio.sleep(FORWARD_S)
 
 
 async def _wait_for_node(home: Home) -> str:
@@ -146,6 +148,7 @@ class StoredSource:
     def __init__(self, node: MonitoredNode) -> None:
         self._node = node
         self._address = ""
+        self.was_asked = trio.Event()
 
     def forward_to(self, address: str) -> None:
         self._address = address
@@ -153,6 +156,7 @@ class StoredSource:
 
     async def node_page(self, _body: bytes) -> dict[str, str]:
         """The address holds the node's token, so it stays out of the events."""
+        self.was_asked.set()
         return {"url": self._address}
 
     async def poll(self) -> Sequence[MonitoredNode]:
