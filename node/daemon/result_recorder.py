@@ -98,7 +98,7 @@ class ResultRecorder:
         is_stored = final == self.measurements.final and self.measurements.is_complete(
             best or final, self._node.spec
         )
-        return weights != self._attempted and not is_stored
+        return not self._has_ended or (weights != self._attempted and not is_stored)
 
     def _final_weights(self, status: NodeStatus) -> tuple[str, str]:
         """Return the hashes of the last merge and, if it is the run's model instead, of the best one."""
@@ -157,8 +157,8 @@ class ResultRecorder:
             await self._compare(weights)
         if self.measurements.has_pair(weights.hash.hex()):
             await self._write(EXAMPLES_FILE, await self._examples(weights))
-        self.measurements = replace(self.measurements, final=final)
-        await self._write(MEASUREMENTS_FILE, self.measurements)
+        await self._write(MEASUREMENTS_FILE, measurements := replace(self.measurements, final=final))
+        self.measurements = measurements
 
     async def _compare(self, weights: Weights, request: MeasureLoss = EVERYTHING) -> None:
         if self.measurements.is_complete(weights.hash.hex(), spec := self._node.spec):

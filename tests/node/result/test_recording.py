@@ -112,7 +112,15 @@ async def test_a_result_is_measured_after_a_pause_and_survives_a_restart(adapted
     resumed = recorder.annotate(status)
     assert (resumed.measuring, resumed.result) == (True, None)
     assert "still being measured" in status_text(resumed)
+    write, while_writing = disk.write_atomic, []
+
+    async def write_and_look(*arguments, **options):
+        await write(*arguments, **options)
+        while_writing.append(recorder.annotate(status).measuring)
+
+    monkeypatch.setattr(disk, "write_atomic", write_and_look)
     result = await finish(recorder)
+    assert set(while_writing) == {True}
     assert result.loss_before == pytest.approx(adapted.before)
     assert result.loss_after == pytest.approx(held_out_loss(adapted.task, {}, None))
     assert result.trained_s == 1800 + 200
