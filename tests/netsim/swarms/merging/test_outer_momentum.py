@@ -13,7 +13,7 @@ from gossamer.training.outer.state import outer_optimizer_of
 from gossamer.training.outer.swarm_scaling import momentum_share
 from gossamer.training.spec.defaults import for_strangers
 from gossamer.training.spec.run_spec import parse_run_spec
-from tests.netsim.swarms.robust_runs import head, merges, run, start
+from tests.netsim.swarms.robust_runs import head, merges, records, run, start
 from tests.netsim.waiting import until
 
 TOML = 'name = "momentum"\ntrain.steps = 6000\nexchange.every_steps = 20\n'
@@ -74,15 +74,18 @@ def test_neither_an_owner_nor_the_proposer_chooses_the_dispersion(claimed, monke
     run(script, spec=SPEC, checked=False)
 
 
-def test_among_strangers_a_false_dispersion_is_evidence():
-    """In this seed, the liar does not propose the merge in which it first owns a sum."""
+@pytest.mark.parametrize(("seed", "is_seen"), [(1, False), (2, True)])
+def test_among_strangers_a_false_dispersion_is_evidence(seed, is_seen):
+    """If the liar proposes the merge of its first false sum, it blocks the honest owners, and nobody sees that sum."""
 
     async def script(world):
-        nodes = await start(world, misreporting(1_000_000))
+        nodes, liar = await start(world, misreporting(1_000_000)), world.machines[-1].peer
         await merges(nodes, 12)
-        assert all(world.machines[-1].peer in node.contact.reputation.block_list for node in nodes)
+        assert max(each.review.verdicts[0].dispersion for each in records(nodes[0])) <= 2000
+        assert liar not in [each.peer for each in head(nodes[0]).contributors]
+        assert {liar in node.contact.reputation.block_list for node in nodes} == {is_seen}
 
-    run(script, spec=for_strangers(SPEC), seed=2)
+    run(script, spec=for_strangers(SPEC), seed=seed)
 
 
 def test_an_owner_of_most_partitions_has_one_say():
