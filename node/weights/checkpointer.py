@@ -32,6 +32,11 @@ BYTES_PER_VALUE = 16
 log = structlog.get_logger()
 
 
+def defers_to_merges(values: int) -> bool:
+    """Return whether a due checkpoint waits for the next merge. During one, it would need the memory of both."""
+    return state_bytes(values) >= LARGE_STATE_BYTES
+
+
 class Accounts(Protocol):
     @property
     def head(self) -> bytes:
@@ -129,14 +134,9 @@ class Checkpointer:
         return trio.current_time() >= self._begun_s + self._budget_interval_s
 
     def _waits_for_merge(self) -> bool:
-        """Return whether to defer to the checkpoint that follows the next merge of a large model.
-
-        A checkpoint during a merge would need the memory of both. It is deferred only once, in case no merge comes.
-        """
-        is_large = state_bytes(self._trainer.size.values) >= LARGE_STATE_BYTES
-        return is_large and trio.current_time() < self._begun_s + 2 * max(
-            self._interval_s, self._budget_interval_s
-        )
+        """A checkpoint is deferred only once, in case no merge comes."""
+        latest_s = self._begun_s + 2 * max(self._interval_s, self._budget_interval_s)
+        return defers_to_merges(self._trainer.size.values) and trio.current_time() < latest_s
 
     async def take_unless_recent(self) -> None:
         is_due = trio.current_time() >= self._begun_s + self._interval_s and self._is_within_budget()

@@ -176,7 +176,9 @@ class ProposerTurns:
 
     def holds_back(self) -> bool:
         """Return whether merges wait in order to heal a fork, to avoid one, or for a change of plan."""
-        if self._rivals.holds_back() or self._compliance.stewardship.holds_merges:
+        # The change waits for a merge that has begun, so that one must go on.
+        awaits_change = self._compliance.stewardship.holds_merges and not self._step.has_contributed
+        if awaits_change or self._rivals.holds_back():
             return True
         return not self.is_urgent and (self._standby.awaits_company() or self._attendance.may_be_cut_off())
 

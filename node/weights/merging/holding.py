@@ -30,8 +30,9 @@ async def hold_merges(
         await trio.sleep(POLL_S)
         while not _is_shared(node, merger):  # noqa: ASYNC110
             await trio.sleep(POLL_S)
-    await node.mode.wait_settled()
-    _check(node, merger, held, is_stale=is_stale)
+    with trio.move_on_after(HOLD_S / 4) as settling:
+        await node.mode.wait_settled()
+    _check(node, merger, held, is_stale=is_stale or settling.cancelled_caught)
     round_, state = MergeRound.after(held.record) if held.record else first_round(node.spec), held.state
     assert state is not None
     return round_, await node.runtime.compute.run(lambda: state.global_weights, worker="side", cost_s=0.0)
@@ -58,6 +59,6 @@ def _check(node: Node[Mode], merger: Merger, held: GlobalState, *, is_stale: boo
     if is_leaving or is_stale or held.state is None or merger.lacks_weights:
         raise GossamerError(
             "this node may lack the run's latest weights",
-            why="it is starting, stopping or catching up, and all members would go on from its last merge",
+            why="it is starting, stopping, merging or catching up, and all members would go on from its last merge",
             fix="try again when it trains: gossamer status",
         )

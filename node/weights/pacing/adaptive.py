@@ -104,6 +104,7 @@ class AdaptivePace:
         self._disk = DiskPace(node.spec, shape, node.write_budget)
         self.speed_limit = SpeedLimit(node.spec, node.contact.stewardship, schedule)
         self._chain: MergeChain | None = None
+        self._unmerged_tokens: Callable[[], int] = lambda: 0
         self._run_budget = TrafficPace(node.traffic_budget)
         self._limits = OwnLimits(shape)
         self._left_s: float | None = None
@@ -318,7 +319,7 @@ class AdaptivePace:
     # --- requesting merges ------------------------------------------------------------------------------------
 
     async def run(self, merger: Merger, merges: AdoptedMerges) -> None:
-        self._chain = merger.chain
+        self._chain, self._unmerged_tokens = merger.chain, merges.tokens_since_head
         self._restore_skipped(merges.tokens_since_head())
         await self._absent.restore()
         while True:
@@ -585,7 +586,12 @@ class AdaptivePace:
         now_s = trio.current_time()
         needed_s = max(self._own_interval(within_limits=False).seconds, self._own_steps().stepping_s)
         is_only_limited = bool(self._contact.allowances) and needed_s <= swarm.tolerated_s
-        rested = is_only_limited or now_s - self._contributed_s >= SLOW_FACTOR * needed_s
+        rested_s = now_s - self._contributed_s
+        if self._has_long_steps(
+            swarm
+        ):  # No merge waits for its offer, so the last one may have come too late.
+            rested_s = max(rested_s, self._unmerged_tokens() * self._steps_per_token() * self._own_step_s())
+        rested = is_only_limited or rested_s >= SLOW_FACTOR * needed_s
         is_allowed = self._limits.may_contribute(self._round_height(), now_s)
         return (rested and is_allowed) or self._hands_over(swarm) or self._would_miss_end(swarm)
 

@@ -13,13 +13,13 @@ CAMPAIGN = with_changes(CHANGING, {"members.changes_plan": 0})
 WITH_FOUNDER = with_changes(CAMPAIGN, {"members.founder_leaves": 0, "members.all_off": 0})
 
 
-def case(seed, situation, *, staged_in=None, scenario=WITH_FOUNDER):
+def case(seed, situation, *, staged_in=None, scenario=WITH_FOUNDER, until_s=None):
     marks = pytest.mark.slow if staged_in else ()
-    return pytest.param(scenario, seed, id=situation.replace(" ", "-"), marks=marks)
+    return pytest.param(scenario, seed, until_s, id=situation.replace(" ", "-"), marks=marks)
 
 
 @pytest.mark.parametrize(
-    ("scenario", "seed"),
+    ("scenario", "seed", "until_s"),
     [
         case(64183, "proposers compete during long evaluations"),
         case(65005, "a large model restarts from an old checkpoint"),
@@ -43,7 +43,10 @@ def case(seed, situation, *, staged_in=None, scenario=WITH_FOUNDER):
         case(410024, "eight members follow two changes", staged_in="test_plan_changes", scenario=CHANGING),
         case(420065, "a joiner moves before it has saved an address", scenario=CHANGING),
         case(420078, "an honest round has more than four proposals", scenario=CHANGING),
+        case(430009, "a member with long steps offers too late", scenario=CHANGING, until_s=700),
+        case(430019, "the power fails while a checkpoint waits for a merge", scenario=CHANGING),
+        case(430094, "a change of plan meets a merge that has stalled", scenario=CHANGING, until_s=1150),
     ],
 )
-def test_seed_passes(scenario, seed):
-    assert run_seed(scenario, seed, emit=lambda line: None).failures == []
+def test_seed_passes(scenario, seed, until_s):
+    assert run_seed(scenario, seed, until_s=until_s, emit=lambda line: None).failures == []
