@@ -33,6 +33,6 @@ def as_continued(home: Home, spec: RunSpec) -> RunSpec:
 
 
 def _with_founder(home: Home, spec: RunSpec) -> RunSpec:
-    """A home that has lost its key can still plan a run, but nobody can change that."""
+    """A home that has lost its key can still plan a run. That run has no founder, so its plan cannot change."""
     has_key = home.remembered_run() is None or home.identity_file.exists()
     return replace(spec, founder=founder_of(home) if has_key and not spec.one_byte else UNSET)

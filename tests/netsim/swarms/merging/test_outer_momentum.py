@@ -76,7 +76,7 @@ def test_neither_an_owner_nor_the_proposer_chooses_the_dispersion(claimed, monke
 
 @pytest.mark.parametrize(("seed", "is_seen"), [(1, False), (2, True)])
 def test_among_strangers_a_false_dispersion_is_evidence(seed, is_seen):
-    """If the liar proposes the merge of its first false sum, it blocks the honest owners, and nobody sees that sum."""
+    """A liar that proposes the merge of its first false sum blocks the honest owners, so no peer sees that sum."""
 
     async def script(world):
         nodes, liar = await start(world, misreporting(1_000_000)), world.machines[-1].peer
