@@ -15,7 +15,6 @@ from gossamer.netsim.checkers.conservation import Conservation
 from gossamer.netsim.checkers.lost_work import has_bad_disk
 from gossamer.netsim.world.marks import MarkRegistry, Places, Steps
 from gossamer.netsim.world.trainer import trainer_of
-from gossamer.node.weights.checkpointer import defers_to_merges
 from gossamer.node.weights.merging.host import Adoption
 from gossamer.node.weights.mode import WeightsNode
 
@@ -73,14 +72,12 @@ class Marks(BaseChecker):
         self._too_many = registry.taken_by()
         """The steps beyond the limit of an excuse. No later event excuses them."""
         self._met_end_s: dict[int, float] = {}
-        self._defers_checkpoints = False
         self._due = registry.taken_by()
         self._summary: dict[str, float] = {}
 
     def attach(self, machine: MachineView, node: WeightsNode) -> None:
         host, trainer = node.mode.merge_host, trainer_of(node)
         captured = self._registry.taken_by()
-        self._defers_checkpoints = defers_to_merges(trainer.size.values)
         self._met_end_s.pop(machine.number, None)
         self._usual_slowness.setdefault(machine.number, machine.compute.slowness)
 
@@ -113,9 +110,7 @@ class Marks(BaseChecker):
         return self._registry.taken_by(machine.number) & ~self._merged & ~self._erased[machine.number]
 
     def _note_crash(self, machine: MachineView) -> None:
-        intervals = 2 if self._defers_checkpoints else 1
-        unsaved = self._unmerged(machine) & ~self._saved
-        self._excuse("unsaved", unsaved, intervals * self._interruption_steps(machine))
+        self._excuse("unsaved", self._unmerged(machine) & ~self._saved, self._interruption_steps(machine))
 
     def _note_steps(self, machine: MachineView, node: WeightsNode) -> Callable[[object], None] | None:
         if has_bad_disk(machine):

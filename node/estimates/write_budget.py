@@ -41,9 +41,9 @@ class WriteBudget:
     def merge_interval_s(self, size: float) -> float:
         return self._interval_s(size, MERGES_SHARE)
 
-    def checkpoint_interval_s(self, size: float) -> float:
+    def checkpoint_interval_s(self, size: float, enough_s: float = CHECKPOINT_S_ENOUGH) -> float:
         shortest_s = self._interval_s(size, CHECKPOINTS_SHARE)
-        return max(shortest_s, min(CHECKPOINT_S_ENOUGH, SMALL_CHECKPOINT_FACTOR * shortest_s))
+        return max(shortest_s, min(enough_s, SMALL_CHECKPOINT_FACTOR * shortest_s))
 
     def best_merge_interval_s(self, size: float) -> float:
         return self._interval_s(size, BEST_MERGES_SHARE)

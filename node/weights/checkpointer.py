@@ -12,7 +12,7 @@ import trio
 
 from gossamer.common.buffers import release_unused
 from gossamer.common.size_policy import LARGE_STATE_BYTES
-from gossamer.node.estimates.write_budget import CHECKPOINT_S_MIN, WriteBudget
+from gossamer.node.estimates.write_budget import CHECKPOINT_S_ENOUGH, CHECKPOINT_S_MIN, WriteBudget
 from gossamer.node.estimates.write_sizes import checkpoint_writes
 from gossamer.node.home.folder import runtime_fix_for
 from gossamer.node.state.account import Account
@@ -30,11 +30,6 @@ BYTES_PER_VALUE = 16
 """The assumed size of a checkpoint until one has been written: the weights, their copy and AdamW's state."""
 
 log = structlog.get_logger()
-
-
-def defers_to_merges(values: int) -> bool:
-    """Return whether a due checkpoint waits for the next merge. During one, it would need the memory of both."""
-    return state_bytes(values) >= LARGE_STATE_BYTES
 
 
 class Accounts(Protocol):
@@ -117,12 +112,17 @@ class Checkpointer:
                 await self.take()
 
     @property
+    def _is_large(self) -> bool:
+        return state_bytes(self._trainer.size.values) >= LARGE_STATE_BYTES
+
+    @property
     def _budget_interval_s(self) -> float:
+        """A large model's checkpoint is due early, which leaves it time to wait for a merge."""
+        if self.problem or not self._checkpoints.size:
+            return 0.0
         model = self._trainer.size
         size = checkpoint_writes(model.scale.up(self._checkpoints.size), 4 * model.values)
-        return (
-            self._budget.checkpoint_interval_s(size) if self._checkpoints.size and not self.problem else 0.0
-        )
+        return self._budget.checkpoint_interval_s(size, CHECKPOINT_S_ENOUGH / (2 if self._is_large else 1))
 
     @property
     def writing_s_max(self) -> float:
@@ -134,9 +134,14 @@ class Checkpointer:
         return trio.current_time() >= self._begun_s + self._budget_interval_s
 
     def _waits_for_merge(self) -> bool:
-        """A checkpoint is deferred only once, in case no merge comes."""
-        latest_s = self._begun_s + 2 * max(self._interval_s, self._budget_interval_s)
-        return defers_to_merges(self._trainer.size.values) and trio.current_time() < latest_s
+        """Return whether to defer to the checkpoint that follows the next merge of a large model.
+
+        A checkpoint during a merge would need the memory of both. It is deferred only once, in case no merge comes,
+        and not beyond ``CHECKPOINT_S_ENOUGH`` if it is due before that.
+        """
+        due_s = max(self._interval_s, self._budget_interval_s)
+        latest_s = 2 * due_s if due_s > CHECKPOINT_S_ENOUGH else min(2 * due_s, CHECKPOINT_S_ENOUGH)
+        return self._is_large and trio.current_time() < self._begun_s + latest_s
 
     async def take_unless_recent(self) -> None:
         is_due = trio.current_time() >= self._begun_s + self._interval_s and self._is_within_budget()

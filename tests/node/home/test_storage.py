@@ -247,25 +247,36 @@ async def test_unneeded_files_are_deleted_for_a_checkpoint_on_a_full_disk(tmp_pa
     assert "No space left" in checkpointer.problem
 
 
-@pytest.mark.parametrize(("values", "expected_s"), [(1 << 30, [10, 30, 50]), (1000, [10, 20, 30, 40, 50])])
+@pytest.mark.parametrize(
+    ("values", "budget_s", "expected_s"),
+    [
+        (1000, 0, [10, 20, 30, 40, 50]),
+        (1 << 30, 0, [10, 30, 50]),
+        (1 << 30, 100, [10, 310, 610]),
+        (1 << 30, 250, [10, 310, 610]),
+        (1 << 30, 400, [10, 810]),
+    ],
+)
 async def test_large_model_checkpoints_wait_for_a_merge_for_a_limited_time(
-    values: int, expected_s: list[int], autojump_clock: MockClock
+    values: int, budget_s: int, expected_s: list[int], autojump_clock: MockClock
 ) -> None:
     taken_s: list[int] = []
 
     async def save(*_: object) -> None:
         taken_s.append(round(trio.current_time() - began_s))
 
+    budget = WriteBudget()
+    budget._interval_s = lambda *_: budget_s
     checkpointer = Checkpointer(
-        cast(Checkpoints, SimpleNamespace(size=0, save=save, step=0)),
+        cast(Checkpoints, SimpleNamespace(size=1, save=save, step=0)),
         trainer=merging_trainer(values=values),
-        budget=WriteBudget(),
+        budget=budget,
         accounts=accounts_based_on(b"merge"),
         on_saved=AsyncMock(),
         free_space=AsyncMock(return_value=False),
     )
     began_s = trio.current_time()
-    with trio.move_on_after(55):
+    with trio.move_on_after(expected_s[-1] + 5):
         await checkpointer.run()
     assert taken_s == expected_s
 
