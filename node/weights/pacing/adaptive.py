@@ -1,29 +1,25 @@
 """The pace of the adaptive schedule: merge as often as the members' connections allow.
 
 A merge is due once the previous one is adopted, the run has passed another merge point, and the swarm's interval
-has elapsed (``node.weights.pacing.intervals``). Slow members sit out most merges. They still adopt them, and
-their progress stays in their live weights until they contribute again.
-
-A member that is slow because of its long steps would hold up any merge that waits for it. It therefore pauses
-between two steps to adopt the merges that it missed and, when it is due to contribute, to await a call.
+has elapsed (``node.weights.pacing.intervals``). Slow members sit out most merges
+(``node.weights.pacing.slow_turns``).
 """
 
 import bisect
 import math
 import statistics
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 
 import trio
 from msgspec import UNSET
 from msgspec.structs import replace
 
 from gossamer.gossip.membership.messages import MERGE_INTERVAL_S_MAX, Heartbeat, MergePace
-from gossamer.gossip.membership.states import BEHIND, is_paused
+from gossamer.gossip.membership.states import is_paused
 from gossamer.gossip.merge.history.chain import MergeChain
 from gossamer.gossip.merge.history.compliance import CLOCK_SLACK_S
 from gossamer.gossip.merge.merger import Merger
-from gossamer.gossip.merge.rules.blob_sizes import MergeShape, Precision
-from gossamer.gossip.merge.rules.record import assistants_of
+from gossamer.gossip.merge.rules.blob_sizes import MergeShape
 from gossamer.node.mode import Mode
 from gossamer.node.node import Node
 from gossamer.node.progress.data_sharing import readings_of
@@ -35,17 +31,15 @@ from gossamer.node.weights.pacing.delay_warnings import DelayWarnings
 from gossamer.node.weights.pacing.disk_pace import DiskPace
 from gossamer.node.weights.pacing.epoch_limit import EpochLimit
 from gossamer.node.weights.pacing.intervals import (
-    SLOW_FACTOR,
     SLOW_S_MIN,
     STEPS_PER_MERGE,
     Interval,
     MemberPace,
-    MergeTraffic,
     SwarmPace,
     own_interval,
     step_parts,
 )
-from gossamer.node.weights.pacing.newcomers import Uplinks
+from gossamer.node.weights.pacing.links import LinkEstimates
 from gossamer.node.weights.pacing.own_limits import OwnLimits
 from gossamer.node.weights.pacing.pace import IDLE_WAIT_S, AdoptedMerges
 from gossamer.node.weights.pacing.pauses import (
@@ -56,12 +50,14 @@ from gossamer.node.weights.pacing.pauses import (
 )
 from gossamer.node.weights.pacing.schedule import Finished, MemberProgress, NodeSchedule
 from gossamer.node.weights.pacing.shares import SharePace
+from gossamer.node.weights.pacing.slow_turns import SlowTurns
 from gossamer.node.weights.pacing.speed_limit import SpeedLimit
 from gossamer.node.weights.pacing.stored_shares import StoredShares
 from gossamer.node.weights.pacing.traffic_pace import TrafficPace
+from gossamer.node.weights.pacing.waiting import POLL_S_MIN, time_until, wait_until
 from gossamer.p2p.transport import PeerId
 
-POLL_S_MIN, POLL_S_MAX = 0.02, 1.0
+POLL_S_MAX = 1.0
 POLLS_PER_INTERVAL = 20
 """Where merges are far apart, the members' progress is followed less often than POLL_S_MAX."""
 SPARSE_POLL_S_MAX = 4.0
@@ -104,7 +100,7 @@ class AdaptivePace:
         self._disk = DiskPace(node.spec, shape, node.write_budget)
         self.speed_limit = SpeedLimit(node.spec, node.contact.stewardship, schedule)
         self._chain: MergeChain | None = None
-        self._unmerged_tokens: Callable[[], int] = lambda: 0
+        self._merges: AdoptedMerges | None = None
         self._run_budget = TrafficPace(node.traffic_budget)
         self._limits = OwnLimits(shape)
         self._left_s: float | None = None
@@ -115,18 +111,15 @@ class AdaptivePace:
         """When the last step began, if this node is pausing for slower members."""
         self._skipped = 0
         """Steps added to this node's own, to keep it close to the run's progress."""
-        self._called_s = self._contributed_s = self._accompanied_s = trio.current_time()
-        """When the last merge began, when this node last contributed, and when it last saw another member."""
+        self._called_s = self._accompanied_s = trio.current_time()
+        """When the last merge began, and when this node last saw another member."""
         self._called_point = 0
         self._interval_steps = 0.0
         """The steps between the last two merges."""
         self._last_point = 0
         self._adopted_height, self._adopted_s = 0, -math.inf
-        self._merge_s = 0.0
-        """The duration of the last merge that this node shared with others."""
-        self._slow_count = 0
-        """The number of slow members at the last poll. They decline to own partitions if the run allows that."""
-        self._is_between_steps = False
+        self._links = LinkEstimates(node, shape)
+        self._turns = SlowTurns(node, shape, schedule, self._limits, self)
         self.pauses_between_steps = False
         self.alone_until_s: float | None = None
 
@@ -168,7 +161,7 @@ class AdaptivePace:
 
     def _progress(self) -> MemberProgress:
         """Return ``swarm().progress`` without this node's interval, which is too costly to compute for every step."""
-        own = self._own_steps()
+        own = self.own_steps()
         return self._swarm_with({self._contact.local: own} | self._others(), self.shares.limit).progress
 
     def _members(self) -> dict[PeerId, MemberPace]:
@@ -203,28 +196,25 @@ class AdaptivePace:
         return "this node" if peer == self._contact.local else f"member {peer[-8:]}"
 
     def _own(self) -> MemberPace:
-        return self._pace_of(self._contact.local, self._own_progress(), self._own_interval().seconds)
+        return self._pace_of(self._contact.local, self._own_progress(), self.own_interval().seconds)
 
-    def _own_steps(self) -> MemberPace:
+    def own_steps(self) -> MemberPace:
         return self._pace_of(self._contact.local, self._own_progress(), interval_s=0.0)
-
-    def _own_step_s(self) -> float:
-        return self._own_steps().step_s
 
     def _own_progress(self) -> MemberProgress:
         return MemberProgress(
             self._trainer.step + self._skipped, self._schedule.steps_total, self._node.steps_per_s
         )
 
-    def _own_interval(self, *, within_limits: bool = True) -> Interval:
-        members, uplink = count_merging(self._node), self._uplink()
-        uplinks = self._uplinks(uplink)
+    def own_interval(self, *, within_limits: bool = True) -> Interval:
+        members, uplink = count_merging(self._node), self._links.uplink()
+        uplinks = self._links.uplinks(uplink)
         own = own_interval(
-            self._traffic(members, uplinks),
+            self._links.traffic(members, uplinks),
             upload_bytes_per_s=uplink,
             allowances=self._contact.allowances if within_limits else (),
             run_s=self.shares.seconds_left or self._left_s or self._own_progress().eta_s(1.0),
-            closing_bytes=self._closing_bytes(members),
+            closing_bytes=self._links.closing_bytes(members),
             requested=(
                 Interval(self._disk.requested_s, "disk"),
                 Interval(self._run_budget.requested_s, "run_budget"),
@@ -235,58 +225,9 @@ class AdaptivePace:
             return max(own, Interval(min(uplinks.cycle_s(self._shape), MERGE_INTERVAL_S_MAX), "uplink"))
         return own
 
-    def _uplink(self) -> float | None:
-        """Return the rate that merges may use, if it is known."""
-        measured = self._node.blob_server.uplink_bytes_per_s() or self._traffic(
-            len(self._contact.swarm.alive())
-        ).rate_in(self._merge_s)
-        uplink = min(filter(None, (measured, self._node.options.upload_bytes_per_s_max)), default=None)
-        return uplink and uplink * self._node.options.uplink_share
-
-    def _uplinks(self, own: float | None) -> Uplinks:
-        if not self._shape.rules.has_seeders:
-            return Uplinks((), ())
-        rates = {peer: float(pace.uplink_bytes_per_s or 0) for peer, pace in self._advertised_paces()}
-        rates[self._contact.local] = own or 0.0
-        voters = set(filter(self._contact.members.is_established, rates))
-        return Uplinks(
-            [rate for peer, rate in rates.items() if rate and peer in voters],
-            [rate for peer, rate in rates.items() if peer not in voters],
-            self._assistants(),
-        )
-
-    def _assistants(self) -> int:
-        head = self._chain.head_record if self._chain else None
-        return len(assistants_of(head.record)) if head else 0
-
-    def _advertised_paces(self) -> Iterator[tuple[PeerId, MergePace]]:
-        """Yield the paces of the other live members, including those whose progress does not count."""
-        for member in self._contact.members.members(trio.current_time()):
-            if member.state == "alive" and member.heartbeat.pace and member.heartbeat.state != BEHIND:
-                yield member.peer, member.heartbeat.pace
-
-    def _traffic(self, members: int, uplinks: Uplinks | None = None) -> MergeTraffic:
-        """Return a voter's traffic as one of the real owners, and an even share for a newcomer without a vote."""
-        if not self._contact.members.is_established(self._contact.local):
-            return MergeTraffic.of(self._shape, members=members)
-        seeded = uplinks.seeded_readers(self._shape) if uplinks else 0.0
-        return MergeTraffic.of(
-            self._shape, members=members, owners=self._owners(members), seeded_readers=seeded
-        )
-
-    def _owners(self, members: int) -> int:
-        """Return the number of members that may own partitions: the voters and their assistants."""
-        voters = sum(map(self._contact.members.is_established, self._contact.swarm.alive()))
-        return max(1, min(voters + self._assistants(), members) - self._slow_count)
-
-    def _closing_bytes(self, members: int) -> float:
-        if not (self._contact.allowances and self._shape.closing):
-            return 0.0
-        return MergeTraffic.of(self._shape, members=members, precision=Precision.FINE).payload
-
     def heartbeat(self, beat: Heartbeat) -> Heartbeat:
-        pace = MergePace(interval_s=self._own_interval().seconds, steps_skipped=self._steps_skipped())
-        if self._shape.rules.has_seeders and (uplink := self._uplink()):
+        pace = MergePace(interval_s=self.own_interval().seconds, steps_skipped=self._steps_skipped())
+        if self._shape.rules.has_seeders and (uplink := self._links.uplink()):
             pace = replace(pace, uplink_bytes_per_s=math.ceil(uplink))
         return replace(beat, pace=pace)
 
@@ -306,7 +247,7 @@ class AdaptivePace:
         return self._limits.problem
 
     def status(self) -> PaceStatus:
-        swarm, own = self.swarm(), self._own_interval()
+        swarm, own = self.swarm(), self.own_interval()
         return PaceStatus(
             interval_steps=self._interval_steps,
             interval_s=swarm.interval_s,
@@ -319,7 +260,8 @@ class AdaptivePace:
     # --- requesting merges ------------------------------------------------------------------------------------
 
     async def run(self, merger: Merger, merges: AdoptedMerges) -> None:
-        self._chain, self._unmerged_tokens = merger.chain, merges.tokens_since_head
+        self._chain = self._links.chain = merger.chain
+        self._merges = merges
         self._restore_skipped(merges.tokens_since_head())
         await self._absent.restore()
         while True:
@@ -330,17 +272,17 @@ class AdaptivePace:
             swarm = self._swarm_with(self._members(), self._advance_shares)
             self._follow_schedule(swarm, merger)
             self._disk.follow(
-                swarm, self._owners(len({*self._contact.swarm.alive()} - paused_members(self._node)))
+                swarm, self._links.owners(len({*self._contact.swarm.alive()} - paused_members(self._node)))
             )
             self._follow_traffic(swarm)
             self._delay_warnings.update(self.shares.delays)
-            self._slow_count = sum(map(self._contact.members.is_established, swarm.slow))
+            self._links.slow_count = sum(map(self._contact.members.is_established, swarm.slow))
             last = merges.last
             self._limit_speed(swarm, merger, is_new=last is not None and last.height != self._adopted_height)
             if last is not None and last.height != self._adopted_height:
                 is_shared = last.contributed and len(last.contributors) > 1
                 if is_shared and last.duration_s < merger.watchdog.undisturbed_s:
-                    self._merge_s = last.duration_s
+                    self._links.merge_s = last.duration_s
                 self._disk.merged(trio.current_time() - self._adopted_s)
                 self._limits.merged(last.height, trio.current_time())
                 self._adopted_height, self._adopted_s = last.height, trio.current_time()
@@ -384,7 +326,7 @@ class AdaptivePace:
             total = self._contact.transport.traffic()
             self._run_budget.follow(
                 swarm,
-                merge_bytes=2 * sum(self._traffic(members, self._uplinks(self._uplink()))),
+                merge_bytes=2 * sum(self._links.traffic(members, self._links.uplinks(self._links.uplink()))),
                 run_s=self._node.write_budget.run_s,
                 steps_per_s=self._node.steps_per_s,
                 transferred=total.bytes_sent + total.bytes_received,
@@ -442,12 +384,15 @@ class AdaptivePace:
         trainer = self._trainer
         return max(0, trainer.step - trainer.idle_steps - 1) / trainer.tokens if trainer.tokens else 0.0
 
+    def unmerged_steps(self) -> float:
+        return self._merges.tokens_since_head() * self._steps_per_token() if self._merges else 0.0
+
     def _wait_s(self, swarm: SwarmPace, merger: Merger, merges: AdoptedMerges) -> float:
         """Return the time until the next merge is due, as far as is known now."""
         points, passed, progress = self._schedule.merge_points, self._schedule.points_passed, swarm.progress
         if self._schedule.is_final(passed) or not merges.is_settled():
             return math.inf
-        now_s, end_s = trio.current_time(), _eta_s(progress, 1.0)
+        now_s, end_s = trio.current_time(), time_until(progress, 1.0)
         interval_s = swarm.interval_s
         if len(self._contact.swarm.alive()) > 1:
             self._accompanied_s, self.alone_until_s = now_s, None
@@ -460,14 +405,11 @@ class AdaptivePace:
             interval_s = max(interval_s, self._disk.needed_s)
         if self._shape.is_frequent and merges.serves_catch_up(interval_s):
             interval_s *= CATCH_UP_FACTOR
-        due_s = max(self._called_s + interval_s, self._adopted_s + self._spread_s())
-        wait_s = max(_eta_s(progress, points[passed]), due_s - now_s)
+        due_s = max(self._called_s + interval_s, self._adopted_s + self._links.spread_s())
+        wait_s = max(time_until(progress, points[passed]), due_s - now_s)
         # A merge that is still in progress when the run ends would delay the final one.
         duration_s = merges.last.duration_s if merges.last is not None else 0.0
         return end_s if end_s < max(wait_s, 0.0) + min(duration_s, IDLE_WAIT_S + interval_s) else wait_s
-
-    def _spread_s(self) -> float:
-        return self._uplinks(self._uplink()).spread_s(self._shape) if self._shape.rules.has_seeders else 0.0
 
     def _wait_for_others_s(self, merger: Merger, end_s: float) -> float:
         """Return how much longer this node waits before it merges alone. It may have just started, or be cut off."""
@@ -505,7 +447,7 @@ class AdaptivePace:
         if not self._shape.rules.has_seeders:
             return swarm.slow
         return swarm.slow.union(
-            peer for peer, pace in self._advertised_paces() if pace.interval_s > swarm.tolerated_s
+            peer for peer, pace in self._links.advertised_paces() if pace.interval_s > swarm.tolerated_s
         )
 
     def is_too_slow_to_serve(self) -> bool:
@@ -513,9 +455,9 @@ class AdaptivePace:
         local = self._contact.local
         if self._contact.members.is_established(local):
             return local in self.slow_members()
-        uplinks = self._uplinks(uplink := self._uplink())
+        uplinks = self._links.uplinks(uplink := self._links.uplink())
         has_slow_uplink = bool(uplinks.voters) and not uplinks.can_seed(uplink or 0.0)
-        return has_slow_uplink or self._own_interval().seconds > self.swarm().tolerated_s
+        return has_slow_uplink or self.own_interval().seconds > self.swarm().tolerated_s
 
     def slowest_step_s(self) -> float:
         members = self._members()
@@ -547,80 +489,56 @@ class AdaptivePace:
         is_final = self._schedule.is_final(point)
         is_requested = point == self._schedule.points_passed
         if self._contact.local in swarm.slow and not is_requested:
-            is_free = self._is_between_steps or not self._has_long_steps(swarm)
-            if not (is_free and (is_final or self._is_due(swarm))):
+            if not self._turns.takes_turn(swarm, is_final=is_final):
                 return False
         elif is_final:
             await self._finish_steps()
-        self._contributed_s = now_s
-        self._limits.contributed(self._round_height(), now_s)
+        self._turns.contributed(now_s)
         return True
 
-    def _round_height(self) -> int:
+    def round_height(self) -> int:
         return self._chain.current_round.height if self._chain else 0
 
     async def _finish_steps(self) -> None:
         """Wait for this node's last steps if they are close, so that the final merge includes them."""
         total = self._schedule.steps_total
         own = MemberProgress(self._trainer.step, total, self._node.steps_per_s)
-        if _eta_s(own, 1.0) <= IDLE_WAIT_S:
-            await self._wait_until(lambda: self._trainer.step >= total, timeout_s=IDLE_WAIT_S)
-
-    def _has_long_steps(self, swarm: SwarmPace) -> bool:
-        return self._own_steps().stepping_s > swarm.tolerated_s
+        if time_until(own, 1.0) <= IDLE_WAIT_S:
+            await wait_until(self._node, lambda: self._trainer.step >= total, timeout_s=IDLE_WAIT_S)
 
     def handover_interval_s(self) -> float:
         """A handover takes a single upload of the contribution, which is a fraction of a merge's traffic."""
-        if not self._hands_over(self.swarm()):
+        if not self._turns.hands_over(self.swarm()):
             return 0.0
-        payload = self._traffic(len(self._contact.swarm.alive())).payload
+        payload = self._links.traffic(len(self._contact.swarm.alive())).payload
         return self._own().interval_s * sum(self._shape.updates) / max(payload, 1.0)
-
-    def _hands_over(self, swarm: SwarmPace) -> bool:
-        own = self._own_interval()
-        has_slow_uplink = own.limit == "uplink" and own.seconds > swarm.tolerated_s
-        return self._shape.has_handovers and has_slow_uplink and not self._has_long_steps(swarm)
-
-    def _is_due(self, swarm: SwarmPace) -> bool:
-        """Return whether this slow node should contribute now. Handovers have their own interval."""
-        now_s = trio.current_time()
-        needed_s = max(self._own_interval(within_limits=False).seconds, self._own_steps().stepping_s)
-        is_only_limited = bool(self._contact.allowances) and needed_s <= swarm.tolerated_s
-        rested_s = now_s - self._contributed_s
-        if self._has_long_steps(
-            swarm
-        ):  # No merge waits for its offer, so the last one may have come too late.
-            rested_s = max(rested_s, self._unmerged_tokens() * self._steps_per_token() * self._own_step_s())
-        rested = is_only_limited or rested_s >= SLOW_FACTOR * needed_s
-        is_allowed = self._limits.may_contribute(self._round_height(), now_s)
-        return (rested and is_allowed) or self._hands_over(swarm) or self._would_miss_end(swarm)
-
-    def _would_miss_end(self, swarm: SwarmPace) -> bool:
-        """Return whether the run ends before this node could finish another of its long steps."""
-        return self._has_long_steps(swarm) and _eta_s(swarm.progress, 1.0) < self._own_step_s()
 
     # --- training ---------------------------------------------------------------------------------------------
 
     def keeps_training(self) -> bool:
-        return not self.shares.waits_only_for_absent and _eta_s(self._progress(), 1.0) > IDLE_WAIT_S
+        return not self.shares.waits_only_for_absent and time_until(self._progress(), 1.0) > IDLE_WAIT_S
 
     async def before_slice(self, merger: Merger) -> None:
         is_paced = await self._wait_for_shares()
-        may_be_slow = self._own_steps().stepping_s > SLOW_S_MIN
-        has_long_steps = may_be_slow and self._has_long_steps(self.swarm())
+        may_be_slow = self.own_steps().stepping_s > SLOW_S_MIN
+        has_long_steps = may_be_slow and self._turns.has_long_steps(self.swarm())
         self.pauses_between_steps = has_long_steps or is_paced
         if has_long_steps:
-            await self._meet_swarm(merger)
+            await self._turns.meet_swarm(merger)
         elif merger.merges_behind > 1:
-            await self._wait_until(
-                lambda: not merger.is_behind, timeout_s=BEHIND_STEP_SHARE * self._own_step_s()
+            await wait_until(
+                self._node,
+                lambda: not merger.is_behind,
+                timeout_s=BEHIND_STEP_SHARE * self.own_steps().step_s,
             )
         step = int(max(self.shares.rate_step(self._progress().step), self._schedule.deadline.step))
         self._trainer.stage = (step - self._every_steps, step + self._every_steps)
 
     async def _wait_for_shares(self) -> bool:
         """Pause if this node is faster than members with other data, and return whether it is."""
-        while (period_s := self.shares.step_period_s(self._node.steps_per_s)) and not self._is_finished():
+        while (period_s := self.shares.step_period_s(self._node.steps_per_s)) and not isinstance(
+            self._schedule.plan(), Finished
+        ):
             wait_s = max(0.0, self._paced_s + period_s - trio.current_time())
             await trio.sleep(min(wait_s, POLL_S_MAX))
             if wait_s <= POLL_S_MAX or self._node.pause.is_wanted:
@@ -628,33 +546,6 @@ class AdaptivePace:
                 return True
         self._paced_s = -math.inf
         return False
-
-    async def _meet_swarm(self, merger: Merger) -> None:
-        """Adopt the merges of the last step and, if it is due, contribute. Near the end, await the final merge."""
-        step_s = self._own_step_s()
-        await self._wait_until(lambda: not merger.is_behind, timeout_s=step_s)
-        swarm = self.swarm()
-        if merger.is_behind or not self._is_due(swarm):
-            return
-        self._is_between_steps = True
-        try:
-            if self._would_miss_end(swarm):
-                await self._wait_until(self._is_finished, timeout_s=step_s + IDLE_WAIT_S)
-            else:
-                await self._wait_until(
-                    lambda: merger.step.has_contributed, timeout_s=self._shape.rotation * step_s
-                )
-        finally:
-            self._is_between_steps = False
-
-    def _is_finished(self) -> bool:
-        return isinstance(self._schedule.plan(), Finished)
-
-    async def _wait_until(self, condition: Callable[[], bool], *, timeout_s: float) -> None:
-        with trio.move_on_after(timeout_s):
-            while not (condition() or self._node.pause.is_wanted):
-                with trio.move_on_after(POLL_S_MIN):
-                    await self._node.changed.wait()
 
 
 def _usual_s(swarm: SwarmPace, every_steps: int) -> float:
@@ -665,8 +556,3 @@ def _usual_s(swarm: SwarmPace, every_steps: int) -> float:
 def _poll_s(due_in_s: float, interval_s: float) -> float:
     poll_s = min(max(interval_s / POLLS_PER_INTERVAL, POLL_S_MAX), SPARSE_POLL_S_MAX)
     return min(max(due_in_s, POLL_S_MIN), poll_s) if due_in_s > 0 else poll_s
-
-
-def _eta_s(progress: MemberProgress, point: float) -> float:
-    eta_s = progress.eta_s(point)
-    return math.inf if eta_s is None else eta_s
