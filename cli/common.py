@@ -10,7 +10,7 @@ import os
 import sys
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, nullcontext
-from dataclasses import dataclass, is_dataclass, replace
+from dataclasses import dataclass, is_dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, Literal
 
@@ -80,9 +80,7 @@ class CommandContext:
 
     @property
     def home(self) -> Home:
-        return replace(
-            Home.locate(self.home_path, os.environ), adapt_commands=lambda text: self.target.adapt(text)
-        )
+        return Home.locate(self.home_path, os.environ).adapting(lambda text: self.target.adapt(text))
 
     @property
     def log_level(self) -> Literal["debug", "warning"] | None:

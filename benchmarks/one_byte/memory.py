@@ -24,6 +24,7 @@ from gossamer.node.base.base import spec_based_on
 from gossamer.node.base.execution_plan import plan_execution
 from gossamer.node.heap import keep_freed_memory, trim_heap
 from gossamer.node.home.config import NodeConfig
+from gossamer.node.home.folder import Home
 from gossamer.node.trainer.building import build_trainer
 from gossamer.node.trainer.protocol import Prepare
 from gossamer.training.models.pretrained import Pretrained
@@ -75,7 +76,7 @@ def forward_only(folder: Path) -> int:
     spec, pretrained = trio.run(spec_based_on, spec, base), Pretrained.read(base)
     config = NodeConfig(device="cpu", base_precision="fp32", forward_only=True, data_path=folder / "data.txt")
     plan = plan_execution(config, spec, pretrained.config)
-    setup = Prepare(canonical_bytes(spec), config, folder / "home", folder / "run", "")
+    setup = Prepare(canonical_bytes(spec), config, Home.at(folder / "home"), folder / "run", "")
     model = build_trainer(SubspaceTrainer, setup, pretrained, plan, base)
 
     def basis(width: int) -> Basis:

@@ -129,7 +129,7 @@ def _compare(common: CommandContext, models: list[str], data: Path, config: Node
         from gossamer.cli.views.data import comparison_lines
         from gossamer.node.planning.teaching.comparison import compare_models
 
-        candidates = compare_models(models, data, common.home.data_folder, config, common.doing)
+        candidates = compare_models(models, data, common.home, config, common.doing)
     common.print({"models": candidates}, escape("\n".join(comparison_lines(candidates))))
 
 

@@ -84,7 +84,7 @@ def plan_spec(
     """Plan a run, describe it, and save its spec in ``home``, which the caller has locked. Raises GossamerError."""
     with home.translate_errors(), common.activity("inspecting the model and the data"):
         name = saved_specs.unused_name(home, request)
-        plan = planner.plan(replace(request, name=name, home_folder=home.data_folder), config, common.doing)
+        plan = planner.plan(replace(request, name=name, home=home), config, common.doing)
         file = saved_specs.save_spec(home, request, plan.spec)
     with large_imports():
         from gossamer.cli.views import plan as view

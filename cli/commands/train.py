@@ -76,7 +76,7 @@ def new(
         data = configured_data(config)
     name = new_run.name or default_name(file, model, data if new_run.share_data else None)
     request = replace(new_run, name=name).request(data, others, public=public, starts_here=False)
-    request = replace(request, home_folder=common.home.data_folder)
+    request = replace(request, home=common.home)
     check_not_exists(file)
     common.show_log(brief=True)
     with common.activity("reading the data" if model is None else "inspecting the model and the data"):
@@ -196,7 +196,7 @@ def continue_last(
         share_data=share_data,
         traffic=traffic,
         epsilon=epsilon,
-        home_folder=home.data_folder,
+        home=home,
     )
     past = check_continuable(home, past, request, run)
     if past.spec.one_byte and learning_rate is not None:

@@ -1,7 +1,5 @@
 """Completes a founder's run spec with the hashes of its base model."""
 
-from pathlib import Path
-
 from gossamer.node.base.base import spec_based_on
 from gossamer.node.base.execution_plan import plan_for_founder
 from gossamer.node.base.random_base import spec_with_random_base
@@ -10,8 +8,8 @@ from gossamer.node.home.folder import Home
 from gossamer.training.spec.run_spec import RunSpec, run_id
 
 
-async def resolve_spec(spec: RunSpec, config: NodeConfig, data_folder: Path | None) -> RunSpec:
-    """Return ``spec`` with its base model pinned. Random weights are drawn in a home's ``data_folder``.
+async def resolve_spec(spec: RunSpec, config: NodeConfig, home: Home | None) -> RunSpec:
+    """Return ``spec`` with its base model pinned. Random weights are drawn in the ``home``.
 
     A model from the hub must fit on this machine before its weights are downloaded. Raises GossamerError.
     """
@@ -21,7 +19,7 @@ async def resolve_spec(spec: RunSpec, config: NodeConfig, data_folder: Path | No
             plan_for_founder(config, spec, model)
 
     if spec.needs_random_weights:
-        assert data_folder is not None
-        folder = Home.at(data_folder).random_base_folder(run_id(spec))
+        assert home is not None
+        folder = home.random_base_folder(run_id(spec))
         return await spec_with_random_base(spec, config.base_path, folder, check_fits)
     return await spec_based_on(spec, config.base_path, before_download=check_fits)

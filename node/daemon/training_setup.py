@@ -262,7 +262,7 @@ class TrainerLauncher:
 
 
 async def _obtain_files(context: DaemonContext, source: BaseSource, pretrained: Pretrained | None) -> None:
-    await in_thread(check_data, context.home.data_folder, context.config, context.spec)
+    await in_thread(check_data, context.home, context.config, context.spec)
     await log_costs_without_trainer(context, source.providers, pretrained)
     if pretrained is not None:
         await _model_folder(context, source, pretrained)
@@ -273,9 +273,7 @@ async def _obtain_files(context: DaemonContext, source: BaseSource, pretrained: 
 async def _load_model(context: DaemonContext, source: BaseSource, process: TrainerProcess) -> Built:
     spec = context.spec
     home, peer = context.home, context.identity.peer
-    setup = Prepare(
-        canonical_bytes(spec), context.config, home.data_folder, home.run_folder(run_id(spec)), peer
-    )
+    setup = Prepare(canonical_bytes(spec), context.config, home, home.run_folder(run_id(spec)), peer)
     downloads = await _find_shared_data(context, source)
     await process.ask(setup, NoneType)
     folder = await _plan_and_obtain_model(context, source, process)
@@ -314,7 +312,7 @@ async def _find_shared_data(context: DaemonContext, base: BaseSource) -> list[Ca
             spec=context.spec,
             shared=shared,
             path=own,
-            run_folder=context.home.run_folder(run_id(context.spec)),
+            home=context.home,
             store=base.store,
             providers=base.providers,
             downloading=base.downloading,
@@ -405,7 +403,7 @@ async def _adapter_learner(
 
 async def _build_one_byte(context: DaemonContext, source: BaseSource) -> OneByteLearner:
     await in_thread(warn_of_unused_gpu, context.config, context.home.adapt_commands)
-    await in_thread(check_data, context.home.data_folder, context.config, context.spec)
+    await in_thread(check_data, context.home, context.config, context.spec)
     with explain_out_of_memory("loading the model", remedy="use a machine with more memory"):
         return await _load_one_byte(context, source)
 
@@ -429,7 +427,7 @@ def _one_byte_task_of(context: DaemonContext, pretrained: Pretrained | None) -> 
     limit_allocator(resolve_device(config.device))
     return build_one_byte_task(
         context.spec,
-        load_data(context.spec, data_location(context.home.data_folder, config, context.spec)),
+        load_data(context.spec, data_location(context.home, config, context.spec)),
         run=run_id(context.spec),
         peer=context.identity.peer,
         part=config.part,

@@ -11,7 +11,7 @@ import hashlib
 import os
 import sys
 from collections.abc import Callable, Iterator, Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import cast
 
@@ -46,16 +46,25 @@ class HomeError(GossamerError):
     """The home is not writable, or contains files that this user cannot open."""
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class Home:
+    """Other processes receive it whole, because none of its folders tells where the others are."""
+
     config_folder: Path
     data_folder: Path
     state_folder: Path
-    adapt_commands: Callable[[str], str] = field(default=str, compare=False, repr=False)
-    """Rewrites the commands in a message so that they refer to this home."""
+
+    def adapt_commands(self, text: str) -> str:
+        """Rewrite the commands in a message so that they refer to this home. Only the command line knows how."""
+        return text
+
+    def adapting(self, adapt_commands: Callable[[str], str]) -> Home:
+        vars(adapted := replace(self)).update(adapt_commands=adapt_commands)
+        return adapted
 
     @classmethod
     def at(cls, folder: Path) -> Home:
+        """Return the home that the user has named."""
         # Unlike Path.expanduser, this does not raise an error for an unknown user.
         folder = Path(os.path.expanduser(folder)).resolve()
         return cls(folder, folder, folder)

@@ -11,7 +11,6 @@ from gossamer.common.errors import UsageError
 from gossamer.common.limits import DEFAULT_LIMITS
 from gossamer.node.estimates.cards import crowd_of, parse_cards
 from gossamer.node.home.config import NodeConfig
-from gossamer.node.home.folder import Home
 from gossamer.node.planning.data_files import (
     DataSummary,
     data_spec,
@@ -105,8 +104,7 @@ def _plan_job(request: RunRequest, config: NodeConfig, doing: Doing) -> RunPlan:
             spec, location, mixed = with_mixture(tune.spec, tune.model.pretrained, location, request, config)
             tune = replace(tune, spec=spec)
         if pairs:
-            home = Home.at(request.home_folder) if request.home_folder else None
-            tune = replace(tune, spec=with_pairs(tune.spec, pairs, location, home))
+            tune = replace(tune, spec=with_pairs(tune.spec, pairs, location, request.home))
         plan_model = _plan_pretraining if tune.pretraining else _plan_fine_tune
         plan = plan_model(tune, request, location, data, config, doing)
         warnings = [*text_warnings(plan.spec, tune.model.pretrained, data), *repetition_warnings(plan.length)]

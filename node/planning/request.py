@@ -95,8 +95,8 @@ class RunRequest:
     """The run's traffic budget in bytes, or 0 for none. None selects the default."""
     epsilon: float | None = None
     """Trains with differential privacy."""
-    home_folder: Path | None = None
-    """The data folder of the home that plans the run."""
+    home: Home | None = None
+    """The home that plans the run."""
     one_byte: bool = False
     public: bool = False
     stewards: tuple[str, ...] = ()
@@ -150,12 +150,12 @@ class RunRequest:
     @property
     def runs_folder(self) -> Path | None:
         """The records that the run shares are kept there."""
-        return self.home_folder and Home.at(self.home_folder).runs_folder
+        return self.home.runs_folder if self.home else None
 
     @property
     def ledger(self) -> Path | None:
         """The folder with what this machine's data has spent of its privacy budget."""
-        return self.home_folder and Home.at(self.home_folder).privacy_folder
+        return self.home.privacy_folder if self.home else None
 
     def _check_privacy(self) -> None:
         conflicts = {

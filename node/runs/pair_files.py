@@ -16,7 +16,9 @@ def pairs_ref(pairs: SentencePairsSpec) -> BlobRef:
 
 
 def pairs_file(home: Home, pairs: SentencePairsSpec) -> Path:
-    return home.specs_folder / f"{pairs.hash[:32]}.pairs"
+    name = f"{pairs.hash[:32]}.pairs"
+    planned_by_0_8_0 = home.data_folder / "specs" / name
+    return planned_by_0_8_0 if planned_by_0_8_0.exists() else home.specs_folder / name
 
 
 def kept_pairs(home: Home, pairs: SentencePairsSpec) -> bytes | None:

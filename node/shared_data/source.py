@@ -93,7 +93,7 @@ class DataSource:
     spec: RunSpec
     shared: SharedDataSpec
     path: Path | None
-    run_folder: Path
+    home: Home
     store: BlobStore
     providers: BaseProviders
     downloading: Callable[[], contextlib.AbstractContextManager[None]] = contextlib.nullcontext
@@ -326,13 +326,17 @@ class DataSource:
         )
 
     @property
+    def run_folder(self) -> Path:
+        return self.home.run_folder(run_id(self.spec))
+
+    @property
     def _runs_folder(self) -> Path:
-        return self.run_folder.parent
+        return self.home.runs_folder
 
     @property
     def _is_founder(self) -> bool:
         """Only a node that was started from a spec, and not from an invite, can be the founder's."""
-        return bool(read_options(Home.at(self._runs_folder.parent), run_id(self.spec)).spec_file)
+        return bool(read_options(self.home, run_id(self.spec)).spec_file)
 
     @property
     def _is_mixed(self) -> bool:

@@ -82,7 +82,7 @@ def resolve_base_model(
     find = partial(pin_base_model, spec, config, home, trainer)
     if home is None:
         return trio.run(find)
-    check_data(home.data_folder, config, spec)
+    check_data(home, config, spec)
     resolved: RunSpec | None = trio.run(run_with_status, home, config.name, spec, find)
     if resolved is None:
         raise StoppedEarly
@@ -98,11 +98,10 @@ async def pin_base_model(
     from gossamer.node.trainer.calibrating import pin_spec
     from gossamer.node.trainer.protocol import Resolve
 
-    folder = None if home is None else home.data_folder
     origins = [origin_of(home, source) for source in spec.mixed_sources] if home else []
     if trainer is None:
-        return await pin_spec(spec, config, folder, origins, ACTIVITY.set)
-    return spec_from_bytes(await trainer.ask(Resolve(canonical_bytes(spec), config, folder, origins), bytes))
+        return await pin_spec(spec, config, home, origins, ACTIVITY.set)
+    return spec_from_bytes(await trainer.ask(Resolve(canonical_bytes(spec), config, home, origins), bytes))
 
 
 def base_of(model: str, spec: RunSpec) -> Path | None:

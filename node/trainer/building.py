@@ -118,7 +118,7 @@ class TrainerBuilder:
 
     def check(self) -> None:
         warn_of_unused_gpu(self._config)
-        check_data(self._setup.data_folder, self._config, self.spec)
+        check_data(self._setup.home, self._config, self.spec)
 
     def plan(self, pretrained: Pretrained | None) -> None:
         self._pretrained = pretrained
@@ -184,10 +184,10 @@ def build_trainer[T: Trainer](
     if device.type == "cuda":
         keep_triton_kernels(setup.run_folder)
     remedy = smaller_weights_remedy(device.type, plan)
-    inherit_data_notes(spec, Home.at(setup.data_folder))
+    inherit_data_notes(spec, setup.home)
     with explain_out_of_memory("loading the model", remedy=remedy):
         task = load_task(
-            spec, config, data_location(setup.data_folder, config, spec), peer, pretrained, plan, folder
+            spec, config, data_location(setup.home, config, spec), peer, pretrained, plan, folder
         )
         set_activity("loading the model")
         allow_graphs(task.model, config.fast_paths, config.memory_bytes_max)
@@ -208,10 +208,10 @@ def build_trainer[T: Trainer](
         assert isinstance(task, LanguageTask)
         trainer.replay = Replay(spec, task, setup.run_folder / REPLAY_FOLDER, run_id(spec) + peer.encode())
     if isinstance(task, LanguageTask):
-        keep_taught_text(Home.at(setup.data_folder), spec, task.held_out_texts)
+        keep_taught_text(setup.home, spec, task.held_out_texts)
     inherit_optimizer(trainer, setup.run_folder)
     if trainer.reader:
-        continue_reading(trainer.reader, spec, Home.at(setup.data_folder))
+        continue_reading(trainer.reader, spec, setup.home)
     return trainer
 
 
@@ -259,12 +259,12 @@ def warn_of_unused_gpu(config: NodeConfig, adapt_commands: Callable[[str], str] 
         log.warning(f"training on the CPU: {unused.what}", why=unused.why, fix=adapt_commands(unused.fix))
 
 
-def check_data(data_folder: Path, config: NodeConfig, spec: RunSpec) -> None:
+def check_data(home: Home, config: NodeConfig, spec: RunSpec) -> None:
     """Raise DataError if a Hugging Face run has no usable data, before minutes are spent on loading the model."""
     source = source_of(spec.data)
     is_available = not spec.shared_data or spec.shared_data.streamed
     if isinstance(spec.model, HuggingFaceSpec) and source != "stdlib" and is_available:
-        location = data_location(data_folder, config, spec)
+        location = data_location(home, config, spec)
         if not is_sharded(source, location, is_tokenized=True):
             next(UserData(source, location, ReadReport()).documents(ReadReport()))
         elif location.remote and not spec.model.files:  # The run has no id yet, and so no cache.
@@ -273,9 +273,8 @@ def check_data(data_folder: Path, config: NodeConfig, spec: RunSpec) -> None:
             with_retries(partial(ShardedData, source, location, location.cache / FOLDER, ReadReport()))
 
 
-def data_location(data_folder: Path, config: NodeConfig, spec: RunSpec) -> DataLocation:
-    """Return where this node's data is. ``data_folder`` is the home's."""
-    home, location = Home.at(data_folder), _configured_location(data_folder, config, spec)
+def data_location(home: Home, config: NodeConfig, spec: RunSpec) -> DataLocation:
+    location = _configured_location(home, config, spec)
     reading, run_folder = partial(last_reading, home, run_id(spec)), home.run_folder(run_id(spec))
     location = with_stored_encodings(location, spec, run_folder, config.part, reading)
     location = with_stored_held_out(location, spec, run_folder)
@@ -284,22 +283,22 @@ def data_location(data_folder: Path, config: NodeConfig, spec: RunSpec) -> DataL
     )
 
 
-def _configured_location(data_folder: Path, config: NodeConfig, spec: RunSpec) -> DataLocation:
+def _configured_location(home: Home, config: NodeConfig, spec: RunSpec) -> DataLocation:
     if isinstance(spec.data, StdlibDataSpec):
-        return DataLocation(config.data_path, cache=data_folder / "tokens")
+        return DataLocation(config.data_path, cache=home.data_folder / "tokens")
     if spec.shared_data:
-        return shared_location(Home.at(data_folder).run_folder(run_id(spec)), spec)
+        return shared_location(home.run_folder(run_id(spec)), spec)
     location = locate(config.data_path, may_shard=may_shard(spec))
-    notes = Home.at(data_folder).data_notes_folder(run_id(spec))
+    notes = home.data_notes_folder(run_id(spec))
     return with_run_rules(
         dataclasses.replace(
             location,
             notes=notes if location.may_shard and not location.remote else None,
-            cache=data_folder / "tokens",
-            exclude=data_folder,
+            cache=home.data_folder / "tokens",
+            exclude=home.data_folder,
             columns=Columns.parse(config.columns),
             plain_completions=config.plain_completions,
-            privacy=PrivacyAccount(Home.at(data_folder).privacy_folder, config.epsilon),
+            privacy=PrivacyAccount(home.privacy_folder, config.epsilon),
         ),
         spec,
     )

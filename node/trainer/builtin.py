@@ -218,9 +218,9 @@ class TrainerServer:
         """Return the result of ``command``. A memoryview becomes the reply's payload."""
         endpoint = self._endpoint
         match command:
-            case protocol.Resolve(spec=spec, config=config, data_folder=folder, origins=origins):
+            case protocol.Resolve(spec=spec, config=config, home=home, origins=origins):
                 return canonical_bytes(
-                    trio.run(pin_spec, spec_from_bytes(spec), config, folder, origins, self._show)
+                    trio.run(pin_spec, spec_from_bytes(spec), config, home, origins, self._show)
                 )
             case protocol.Prepare():
                 if command.config.low_priority:

@@ -39,13 +39,13 @@ Origins = list[Path | None]
 
 
 async def pin_spec(
-    spec: RunSpec, config: NodeConfig, data_folder: Path | None, origins: Origins, show: Callable[[str], None]
+    spec: RunSpec, config: NodeConfig, home: Home | None, origins: Origins, show: Callable[[str], None]
 ) -> RunSpec:
     """Return ``spec`` with the hashes of its base model and, given a home, of its subspace. Raises GossamerError."""
-    spec = await resolve_spec(spec, config, data_folder)
-    if data_folder is None or not spec.needs_subspace:
+    spec = await resolve_spec(spec, config, home)
+    if home is None or not spec.needs_subspace:
         return spec
-    return await _with_subspace(spec, config, Home.at(data_folder), origins, show)
+    return await _with_subspace(spec, config, home, origins, show)
 
 
 async def _with_subspace(
@@ -93,7 +93,7 @@ def _founders_data(
 ) -> DataLocation:
     """Read shared data from its originals, because the run has no id yet, and so no folder with a copy."""
     if not spec.shared_data:
-        return data_location(home.data_folder, config, spec)
+        return data_location(home, config, spec)
     locations = []
     for (shared, _), own in zip(spec.shared_sources, [config.data_path, *origins], strict=True):
         location = source_location(scratch, spec, shared)

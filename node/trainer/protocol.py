@@ -13,6 +13,7 @@ import msgspec
 
 from gossamer.common.errors import GossamerError
 from gossamer.node.home.config import NodeConfig
+from gossamer.node.home.folder import Home
 from gossamer.node.model.requests import ModelFacts, ModelRequest
 from gossamer.node.status import NodeStatus
 from gossamer.training.data.sharing import Holder, ReadingState, SharedReader
@@ -127,7 +128,7 @@ class Prepare(BetweenSteps, frozen=True):
 
     spec: bytes
     config: NodeConfig
-    data_folder: Path
+    home: Home
     run_folder: Path
     peer: str
 
@@ -137,7 +138,7 @@ class Resolve(BetweenSteps, frozen=True):
 
     spec: bytes
     config: NodeConfig
-    data_folder: Path | None
+    home: Home | None
     origins: list[Path | None] = []
 
 

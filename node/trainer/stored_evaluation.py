@@ -78,7 +78,7 @@ async def _load(home: Home, run: PastRun, config: NodeConfig) -> HeldOutScorer:
     with explain_out_of_memory("loading the model", remedy="free the device's memory, and try again"):
         task = member_task(
             spec,
-            load_data(spec, data_location(home.data_folder, config, spec)),
+            load_data(spec, data_location(home, config, spec)),
             part=None if spec.shared_data else config.part,
             device=config.device,
             run=run.id,

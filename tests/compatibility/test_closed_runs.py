@@ -284,7 +284,7 @@ def test_a_successor_takes_over_the_state_of_the_optimizer(unpack, ask, started,
     new = start.home.run_folder(start.run_id)
     for data in old.glob("data*"):  # The node would link these files, and the base model.
         shutil.copytree(data, new / data.name)
-    setup = Prepare(canonical_bytes(spec_of(start)), start.config, start.home.data_folder, new, "ada")
+    setup = Prepare(canonical_bytes(spec_of(start)), start.config, start.home, new, "ada")
     builder = TrainerBuilder(setup, lambda _: None)
     builder.plan(trio.run(stored_pretrained, start.home, past_run(start.home, start.run_id)))
     trainer = builder.build(old / "base")

@@ -67,7 +67,7 @@ def resume(monkeypatch):
         start, folder = starts.pop(), folder_of(name)
         assert start.run_id.hex()[:16] == STORED[name].run
         past, peer = past_run(start.home, start.run_id), Identity.load(start.home.identity_file).peer
-        setup = Prepare(canonical_bytes(past.spec), start.config, start.home.data_folder, folder, peer)
+        setup = Prepare(canonical_bytes(past.spec), start.config, start.home, folder, peer)
         builder = TrainerBuilder(setup, lambda _: None)
         builder.check()
         builder.plan(trio.run(stored_pretrained, start.home, past))

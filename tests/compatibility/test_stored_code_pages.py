@@ -35,8 +35,8 @@ class StoredRun:
         self._config = NodeConfig(data_path=Path(DATA[name]).absolute())
 
     def data(self):
-        check_data(self.home.data_folder, self._config, self.spec)
-        return load_data(self.spec, data_location(self.home.data_folder, self._config, self.spec))
+        check_data(self.home, self._config, self.spec)
+        return load_data(self.spec, data_location(self.home, self._config, self.spec))
 
     def tokens(self):
         encoder = ModelEncoder(Pretrained.read(Path("base")))

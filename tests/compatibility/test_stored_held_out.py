@@ -111,7 +111,7 @@ def test_a_stored_home_keeps_its_place_and_its_held_out_text(unpack, name):
     (about,) = home.run_folder(past.id).glob("tokens/*/about.json")
     digest = json.loads(about.read_text())["about"]["held_out_digest"]
     encoder = ModelEncoder(Pretrained.read(Path("base")))
-    location = data_location(home.data_folder, NodeConfig(), past.spec)
+    location = data_location(home, NodeConfig(), past.spec)
     tokens = open_tokens(past.spec, location, encoder, part=None, seed=b"")
     encoder.close()
     assert tokens.held_out.held_out_digest.hex() == digest

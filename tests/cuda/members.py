@@ -12,6 +12,7 @@ from gossamer.node.base.execution_plan import plan_execution
 from gossamer.node.estimates.cards import FREE_RAM_BYTES
 from gossamer.node.gpu_report.synthetic import SyntheticRun
 from gossamer.node.home.config import NodeConfig
+from gossamer.node.home.folder import Home
 from gossamer.node.trainer.building import build_trainer
 from gossamer.node.trainer.compiling import keep_triton_kernels
 from gossamer.node.trainer.protocol import Prepare
@@ -63,7 +64,7 @@ def member_of(spec: RunSpec, config: dict, folder: Path, *, kind=Trainer, **sett
     machine = replace(detect_capabilities(CUDA), host_memory=FREE_RAM_BYTES)
     keep_triton_kernels(folder / "run")
     plan = plan_execution(node, spec, pretrained.config, folder, machine)
-    setup = Prepare(canonical_bytes(spec), node, folder / "home", folder / "run", peer="member")
+    setup = Prepare(canonical_bytes(spec), node, Home.at(folder / "home"), folder / "run", peer="member")
     base = _write_empty_weights(folder / "base", pretrained, plan)
     trainer = build_trainer(kind, setup, pretrained, plan, base)
     return Member(trainer, plan, memory_needed(machine, run.work, plan))

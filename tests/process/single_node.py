@@ -17,7 +17,7 @@ from gossamer.node.status import NodeStatus
 
 @contextmanager
 def running(
-    command: Sequence[str], log_file: Path, *, namespace: str | None = None
+    command: Sequence[str], log_file: Path, *, namespace: str | None = None, variables=()
 ) -> Iterator[subprocess.Popen[bytes]]:
     """Run this Python interpreter with the arguments ``command``, and kill it when the block ends."""
     within = [] if namespace is None else ["ip", "netns", "exec", namespace]
@@ -28,7 +28,7 @@ def running(
             stdin=subprocess.DEVNULL,
             stdout=log,
             stderr=log,
-            env=environment | {"OMP_NUM_THREADS": "1"},
+            env=environment | {"OMP_NUM_THREADS": "1"} | dict(variables),
         )
     try:
         yield process
@@ -40,9 +40,14 @@ def running(
 class SingleNode:
     """A home and its node process. ``until`` accepts it in place of a NodeProcess."""
 
-    def __init__(self, folder: Path, name: str, *, namespace: str | None = None) -> None:
+    def __init__(self, folder: Path, name: str, *, namespace: str | None = None, apart: bool = False) -> None:
+        """With ``apart``, it has Linux's default home, whose three folders differ. ``variables`` select the home."""
         self.name = name
-        self.home = Home.at(folder / name)
+        self.home, self.variables = Home.at(folder / name), {"GOSSAMER_HOME": str(folder / name)}
+        if sys.platform == "linux" and apart:
+            parts = {f"XDG_{each.upper()}_HOME": folder / name / each for each in ("config", "data", "state")}
+            self.home = Home(*(each.resolve() / "gossamer" for each in parts.values()))
+            self.variables = {key: str(each.resolve()) for key, each in parts.items()}
         self.peer = prepare_home(self.home)[0]
         self.status: NodeStatus | None = None
         self._namespace = namespace
@@ -52,9 +57,11 @@ class SingleNode:
     @contextmanager
     def running(self, *options: str, verb: str = "run") -> Iterator[None]:
         """Run ``gossamer run`` (or another ``verb``) with ``options`` during the block."""
-        command = ["-m", "gossamer", verb, "--home", str(self.home.data_folder), *options]
+        command = ["-m", "gossamer", verb, *options]
         self.status = None
-        with running(command, self._log_file, namespace=self._namespace) as self.process:
+        with running(
+            command, self._log_file, namespace=self._namespace, variables=self.variables
+        ) as self.process:
             yield
 
     @property

@@ -67,7 +67,7 @@ class CardJob:
         config = replace(self._config, memory_bytes_max=limit)
         _, folder = self._pinned
         pretrained, data_folder = Pretrained.read(folder), self.home.data_folder
-        setup = Prepare(canonical_bytes(spec), config, data_folder, data_folder / "trial", peer="")
+        setup = Prepare(canonical_bytes(spec), config, self.home, data_folder / "trial", peer="")
         return build_trainer(
             Trainer, setup, pretrained, plan_execution(config, spec, pretrained.config), folder
         )

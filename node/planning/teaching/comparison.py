@@ -7,6 +7,7 @@ from pathlib import Path
 from gossamer.common.errors import GossamerError
 from gossamer.node.estimates.member_needs import MemberNeeds
 from gossamer.node.home.config import NodeConfig
+from gossamer.node.home.folder import Home
 from gossamer.node.planning.epoch import Epoch
 from gossamer.node.planning.length import Doing
 from gossamer.node.planning.new_run import plan_run
@@ -27,10 +28,10 @@ class Candidate:
 
 
 def compare_models(
-    models: Sequence[str], data: Path, home_folder: Path, config: NodeConfig, doing: Doing
+    models: Sequence[str], data: Path, home: Home, config: NodeConfig, doing: Doing
 ) -> list[Candidate]:
     """Raises GossamerError if none of the models can be planned for."""
-    request = RunRequest(name="new", data=data, epsilon=config.epsilon, home_folder=home_folder)
+    request = RunRequest(name="new", data=data, epsilon=config.epsilon, home=home)
     candidates, errors = [], []
     for model in models:
         doing(f"planning for {model}")

@@ -8,6 +8,7 @@ from gossamer.cli.main import main
 from gossamer.cli.testnet.folder import prepare_nodes
 from gossamer.node.home.config import ConfigError
 from gossamer.node.home.config_file import load_config
+from gossamer.node.home.folder import Home
 from gossamer.node.planning import length, step_time
 from gossamer.node.trainer.building import data_location
 from gossamer.training.data.parsing.columns import Columns
@@ -49,7 +50,9 @@ def test_node_learns_the_mapped_columns(tmp_path, sheet, origin):
     environ = {"GOSSAMER_COLUMNS": MAPPING} if origin == "environment" else {}
     flags = {"data_path": str(sheet), "columns": MAPPING if origin == "flag" else None}
     spec = launch_plan(tmp_path / "swarm", "--data", sheet, "--columns", MAPPING).spec
-    corpus = load_data(spec, data_location(tmp_path / "home", load_config(file, environ, flags).config, spec))
+    corpus = load_data(
+        spec, data_location(Home.at(tmp_path / "home"), load_config(file, environ, flags).config, spec)
+    )
     assert b"?\nassistant: Oben.\n" in corpus.train.tobytes()
     assert corpus.summary.endswith("ignored fields: nr (50 records)")
 

@@ -8,6 +8,7 @@ import pytest
 
 from gossamer.common.errors import GossamerError
 from gossamer.node.home.config import NodeConfig
+from gossamer.node.home.folder import Home
 from gossamer.node.planning.data_files import inspect_data, resolve_data_path
 from gossamer.node.trainer.building import check_data
 from gossamer.training.spec.models import HuggingFaceSpec
@@ -58,7 +59,7 @@ def test_data_is_checked_before_the_model_is_downloaded(
     spec = RunSpec(name="chats", init="shared", model=HuggingFaceSpec(name="a/b"), data=JsonlDataSpec())
     config = NodeConfig(data_path=None if file is None else tmp_path / file)
     with pytest.raises(GossamerError, match=expected):
-        check_data(tmp_path / "home", config, spec)
+        check_data(Home.at(tmp_path / "home"), config, spec)
 
 
 def test_folder_format_is_decided_by_most_bytes(tmp_path: Path) -> None:

@@ -4,6 +4,7 @@ from gossamer.gossip.blobs.store import BlobStore
 from gossamer.node.home.config import NodeConfig
 from gossamer.node.home.config_file import LoadedConfig
 from gossamer.node.home.disk import LocalDisk
+from gossamer.node.home.folder import Home
 from gossamer.node.planning.data_files import data_spec, inspect_location
 from gossamer.node.planning.shared_data import DataToShare
 from gossamer.node.shared_data.location import shared_location
@@ -11,7 +12,7 @@ from gossamer.node.shared_data.source import DataSource
 from gossamer.training.data.loading.location import DataLocation
 from gossamer.training.data.parsing.columns import NO_COLUMNS
 from gossamer.training.inner.tasks import load_data
-from gossamer.training.spec.run_spec import spec_from_fields
+from gossamer.training.spec.run_spec import run_id, spec_from_fields
 
 
 def write(folder, files):
@@ -31,8 +32,9 @@ def sharing(data, columns=NO_COLUMNS):
 
 
 class Member:
-    def __init__(self, home, spec, run="run"):
-        self.spec, self.run_folder = spec, home / "runs" / run
+    def __init__(self, home, spec):
+        self.spec, self.home = spec, Home.at(home)
+        self.run_folder = self.home.run_folder(run_id(spec))
         self.store = BlobStore(LocalDisk(self.run_folder), quota_bytes=1 << 20)
 
     async def obtain(self, providers, path=None, columns=(), configured=None, **settings):
@@ -41,7 +43,7 @@ class Member:
             spec=self.spec,
             shared=self.spec.shared_data,
             path=path,
-            run_folder=self.run_folder,
+            home=self.home,
             store=self.store,
             providers=providers,
             config=NodeConfig(data_path=path, columns=columns, **settings),

@@ -11,13 +11,11 @@ from msgspec import structs
 from gossamer.gossip.blobs.manifests import Blob
 from gossamer.node.downloads.files import segment_hashes, segments_of
 from gossamer.node.home.config import NodeConfig
-from gossamer.node.home.folder import Home
 from gossamer.node.planning.shared_data import with_shared_data
 from gossamer.node.runs.run_options import OPTIONS_FILE, RunOptions
 from gossamer.node.shared_data.listing import ListedFile, Listing, listing_ref
 from gossamer.node.shared_data.provenance import Provenance, unshared_additions
 from gossamer.training.data.documents import DataError
-from gossamer.training.spec.run_spec import run_id
 from tests.node.downloads.members import ONE, network, serving
 from tests.node.shared_data.members import Member, sharing, write
 
@@ -171,7 +169,7 @@ def whole(tmp_path, data):
     spec = with_shared_data(spec, pinned)
 
     async def stored(home, *, is_founder=False):
-        member = Member(tmp_path / home, spec, Home.at(tmp_path).run_folder(run_id(spec)).name)
+        member = Member(tmp_path / home, spec)
         await member.store.put(listing.to_bytes(), owner="base", sync=True)
         write(member.run_folder, {OPTIONS_FILE: RunOptions(spec_file="ab" * is_founder).to_bytes()})
         member.is_serving = lambda: member.store.holds(segments_of(listing.local_files[0])[0].ref)

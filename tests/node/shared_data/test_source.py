@@ -11,6 +11,7 @@ import pyarrow
 import pyarrow.parquet
 import pytest
 from msgspec import structs
+from msgspec.structs import replace
 
 from gossamer.common.errors import DiskFull
 from gossamer.common.system import locks
@@ -121,7 +122,9 @@ async def test_the_founder_keeps_a_copy_which_later_runs_reuse(tmp_path, data, a
         shutil.rmtree(data)
         assert (await Member(tmp_path / "home", spec).obtain(holders(), data)).files() == files
         async with serving(sim, ONE, first):
-            later = await Member(tmp_path / "home", spec, "later").obtain(providers := holders(ONE))
+            later = await Member(tmp_path / "home", replace(spec, name="later")).obtain(
+                providers := holders(ONE)
+            )
     shutil.rmtree(first.run_folder)
     assert later.files() == files
     assert providers.fetcher.bytes_fetched.total() == spec.shared_data.listing_bytes

@@ -14,6 +14,7 @@ from gossamer.node.compute import ThreadCompute
 from gossamer.node.costs import Costs
 from gossamer.node.daemon.trainer_process import MODULE
 from gossamer.node.home.config import NodeConfig
+from gossamer.node.home.folder import Home
 from gossamer.node.trainer.buffer_state import Change
 from gossamer.node.trainer.building import TrainerBuilder
 from gossamer.node.trainer.builtin_handle import BuiltinHandle, MirroredReader
@@ -46,7 +47,7 @@ def both(tmp_path_factory):
             "".join(f"file {number} line {k}\n" for k in range(99))
         )
     config = NodeConfig(device="cpu", threads=torch.get_num_threads(), data_path=folder / "data")
-    setup = Prepare(canonical_bytes(SPEC), config, folder / "home", folder / "home", "peer")
+    setup = Prepare(canonical_bytes(SPEC), config, Home.at(folder / "home"), folder / "home", "peer")
     (folder / "home").mkdir()
     with (
         contextlib.closing(ChannelListener()) as listener,

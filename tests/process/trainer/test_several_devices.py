@@ -11,6 +11,7 @@ import torch.distributed as dist
 import trio
 
 from gossamer.node.home.config import NodeConfig
+from gossamer.node.home.folder import Home
 from gossamer.node.trainer import building, device_team, other_ranks
 from gossamer.node.trainer.protocol import Prepare
 from gossamer.training.devices import process_group
@@ -55,7 +56,7 @@ def build(tmp_path, monkeypatch):
 
     def build_trainer(spec, device, data=text, base=None):
         config = NodeConfig(device=device, data_path=data)
-        setup = Prepare(canonical_bytes(spec), config, tmp_path / "home", tmp_path / "run", "peer")
+        setup = Prepare(canonical_bytes(spec), config, Home.at(tmp_path / "home"), tmp_path / "run", "peer")
         builders.append(builder := building.TrainerBuilder(setup, lambda _: None, build_trainer.failures.put))
         builder.plan(base and Pretrained.read(base))
         return builder.build(base)

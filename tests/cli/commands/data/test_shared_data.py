@@ -52,13 +52,13 @@ def trained(gossamer, home):
     written(gossamer, "new", "run.toml", *DATA, "--share-data", "--epochs", "2")
     Path("run.toml").write_text(Path("run.toml").read_text().replace("layers = 6", "layers = 1"))
     spec = load_run_spec(Path("run.toml"))
-    run, disk = run_id(spec), LocalDisk(folder := home.run_folder(run_id(spec)))
+    run, disk = run_id(spec), LocalDisk(home.run_folder(run_id(spec)))
     store = BlobStore(disk, quota_bytes=1 << 20)
     source = DataSource(
         spec=spec,
         shared=spec.shared_data,
         path=Path("Fragen.csv"),
-        run_folder=folder,
+        home=home,
         store=store,
         providers=None,
         config=NodeConfig(data_path=Path("Fragen.csv")),
@@ -67,7 +67,7 @@ def trained(gossamer, home):
     async def train():
         await source.download(await source.listing())
         settings = NodeConfig(data_path=Path("missing"), columns=("text=Frage",))
-        data = load_data(spec, data_location(home.data_folder, settings, spec))
+        data = load_data(spec, data_location(home, settings, spec))
         trainer = Trainer.build(spec, data, run=run, peer="me", device="cpu")
         trainer.run_slice(1)
         await disk.write_atomic(SPEC_FILE, canonical_bytes(spec))

@@ -46,7 +46,7 @@ def _untimed(monkeypatch):
 
 class Member:
     def __init__(self, home, spec):
-        self.spec, self.folder = spec, home.run_folder(run_id(spec))
+        self.home, self.spec, self.folder = home, spec, home.run_folder(run_id(spec))
         self.disk = LocalDisk(self.folder)
         self.store = BlobStore(self.disk, quota_bytes=1 << 24)
 
@@ -57,7 +57,7 @@ class Member:
                 spec=self.spec,
                 shared=shared,
                 path=path,
-                run_folder=self.folder,
+                home=self.home,
                 store=self.store,
                 providers=providers,
             )

@@ -82,14 +82,14 @@ def started(home, file, data="text", epochs=0):
                 spec=spec,
                 shared=shared,
                 path=path,
-                run_folder=folder,
+                home=home,
                 store=store,
                 providers=None,
                 config=config,
             )
             await source.download(await source.listing())
         inherit_data_notes(spec, home)
-        location, cpu = data_location(home.data_folder, config, spec), torch.device("cpu")
+        location, cpu = data_location(home, config, spec), torch.device("cpu")
         task = LanguageTask(spec, packed, location, part=None, seed=b"s", device=cpu, folder=MODEL)
         trainer = Trainer(spec, task, run=run, peer="me")
         continue_reading(trainer.reader, spec, home)

@@ -42,7 +42,7 @@ def train(home, monkeypatch):
     def run(spec, steps):
         store_run(home, spec)
         folder, config = home.run_folder(run_id(spec)), NodeConfig(data_path=DATA, device="cpu")
-        setup = Prepare(canonical_bytes(spec), config, home.data_folder, folder, "ada")
+        setup = Prepare(canonical_bytes(spec), config, home, folder, "ada")
         trainer, read = build_trainer(Trainer, setup, None, None, None), []
         take = trainer.reader.take
         trainer.reader.take = lambda count: read.extend(numbers := take(count)) or numbers
