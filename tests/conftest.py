@@ -32,11 +32,15 @@ from tests.costs import Costs
 from tests.preloaded import shortcuts
 from tests.preloaded.client import popen_through, shared_server
 
-DISABLE_AVX512 = {"ATEN_CPU_CAPABILITY": "avx2", "NPY_DISABLE_CPU_FEATURES": "X86_V4 AVX512_ICL AVX512_SPR"}
+DISABLE_AVX512 = {
+    "ATEN_CPU_CAPABILITY": "avx2",
+    "NPY_DISABLE_CPU_FEATURES": "X86_V4 AVX512_ICL AVX512_SPR",
+    "ONEDNN_MAX_CPU_ISA": "AVX512_CORE_BF16",
+}
 """Environment variables that torch and NumPy read at import time.
 
 AVX-512 rounds sums and powers differently from AVX2, and a one-bit difference in the weights changes the
-trace of a simulated swarm.
+trace of a simulated swarm. Without AVX-512, torch's attention in bf16 fails if oneDNN may use AMX.
 """
 CPU_INFO = Path("/proc/cpuinfo")
 
