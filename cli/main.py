@@ -17,6 +17,7 @@ import msgspec
 import typer
 from typer.core import TyperGroup
 
+from gossamer.cli.ballot.commands import ballot_app
 from gossamer.cli.changes.commands import change, notice
 from gossamer.cli.checks.doctor import doctor
 from gossamer.cli.commands import (
@@ -70,6 +71,7 @@ _PANELS: dict[str, dict[str, Any]] = {
         "export": export.export,
         "eval": evaluate.evaluate,
         "sample": chat.sample,
+        "ballot": ballot_app,
     },
     "Try a swarm on this machine": {"testnet": testnet_app, "sim": sim_app},
     "Watch and control a node": {

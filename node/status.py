@@ -258,6 +258,9 @@ class Answers(msgspec.Struct, frozen=True, kw_only=True):
     ended_after: int
     looped_before: int = 0
     looped_after: int = 0
+    in_language_before: int | None = None
+    """The answers that are written in the taught language. None for English, and if too little text is held out."""
+    in_language_after: int | None = None
 
 
 class ChatResult(Answers, frozen=True, kw_only=True):

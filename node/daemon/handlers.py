@@ -29,6 +29,7 @@ from gossamer.node.daemon.control.socket import (
     Pause,
     PostNotice,
     PreviewMerge,
+    RecordVote,
     Resume,
     Rollback,
     Score,
@@ -44,9 +45,17 @@ from gossamer.node.daemon.run_model import base_weights, default_best, read_weig
 from gossamer.node.downloads.progress import TimeLeft
 from gossamer.node.history.training_record import training_record
 from gossamer.node.mode import Mode
+from gossamer.node.model.chat_request import AnswerAll, BothAnswers
 from gossamer.node.model.choosing import choose_merge
 from gossamer.node.model.export_request import Export
-from gossamer.node.model.requests import CompareBases, MeasureLoss, ScoreSample, WriteExport, evaluation_reply
+from gossamer.node.model.requests import (
+    AnswerQuestions,
+    CompareBases,
+    MeasureLoss,
+    ScoreSample,
+    WriteExport,
+    evaluation_reply,
+)
 from gossamer.node.model.results import with_result
 from gossamer.node.model.rounded_base import choose_base
 from gossamer.node.node import Node
@@ -126,6 +135,8 @@ class NodeHandlers(ContactHandlers):
             "export": self.export,
             "evaluate": self.evaluate,
             "score": self.score,
+            "answer_all": self.answer_all,
+            "record_vote": self.record_vote,
             "sample": self._generator.sample,
             "chat": self._generator.chat,
             "logs": self.logs,
@@ -278,6 +289,17 @@ class NodeHandlers(ContactHandlers):
         if self._node.spec.starts_after_base:
             start = await scored("", await self._mode.initial_weights())
         return await in_thread(rows_of_run, await scored("base", await base_weights(self._node)), start, own)
+
+    async def answer_all(self, request: AnswerAll) -> BothAnswers:
+        ask = partial(self._model.ask, AnswerQuestions(request.questions), list[str])
+        _, weights = await read_weights(self._node, request.which)
+        trained, digest = await ask(weights.tensors), weights.hash.hex()
+        del weights
+        return BothAnswers(await ask(await base_weights(self._node)), trained, digest)
+
+    async def record_vote(self, request: RecordVote) -> dict[str, Any]:
+        await self._results.save_vote(request.weights, request.vote)
+        return {}
 
     async def logs(self, _: GetLogs) -> list[LogStatus]:
         return self._mode.describe_logs()

@@ -28,6 +28,7 @@ from gossamer.node.result.examples import EXAMPLES_FILE, Example
 from gossamer.node.result.interim import Interim
 from gossamer.node.result.report import interim_result, run_result
 from gossamer.node.result.storage import MEASUREMENTS_FILE, Measurements
+from gossamer.node.result.votes import Vote
 from gossamer.node.status import NodeStatus
 from gossamer.training.chat.examples import Answered
 from gossamer.training.inner.document_losses import DocumentLosses
@@ -129,6 +130,11 @@ class ResultRecorder:
     async def save_interim(self, interim: Interim) -> None:
         async with self._lock:
             self.measurements = replace(self.measurements, interim=interim)
+            await self._write(MEASUREMENTS_FILE, self.measurements)
+
+    async def save_vote(self, weights: str, vote: Vote) -> None:
+        async with self._lock:
+            self.measurements = self.measurements.with_vote(weights, vote)
             await self._write(MEASUREMENTS_FILE, self.measurements)
 
     async def shared_weights(self) -> Weights:

@@ -2,6 +2,7 @@
 
 import secrets
 import time
+from collections.abc import Callable, Sequence
 from dataclasses import replace
 from typing import Any
 
@@ -11,7 +12,9 @@ from gossamer.node.model.chat_request import SEED_MAX, Chat, ChatReply, Message,
 from gossamer.node.model.weights import ModelKind
 from gossamer.training.chat.answer import Answer
 from gossamer.training.chat.decoding import Decoder
+from gossamer.training.chat.examples import CUT_OFF
 from gossamer.training.chat.lockstep import Lockstep, until
+from gossamer.training.chat.many_answers import Writer, prompt_of
 from gossamer.training.chat.prompts import ChatError, ChatFormat
 from gossamer.training.chat.sampling import Sampling
 from gossamer.training.data.documents import ChatMessage
@@ -19,6 +22,7 @@ from gossamer.training.spec.models import GptSpec, MlpSpec
 from gossamer.training.spec.run_spec import RunSpec, needs_program
 
 DEFAULT_QUESTION = "What can you help me with?"
+WHOLE_TOKENS_MAX = 2048
 OUT_OF_MEMORY_REMEDY = "shorten the conversation: gossamer chat --context 1024"
 
 
@@ -87,6 +91,19 @@ def reply_of(answer: Answer, which: ModelKind | None) -> ChatReply:
         context=answer.prompt.context,
         which=which,
     )
+
+
+def whole_answers(
+    chat_format: ChatFormat, decoder: Decoder, questions: Sequence[str], progress: Callable[[str], None]
+) -> list[str]:
+    """Sample with the same settings for every model, whatever it recommends. Raises GossamerError."""
+    check_template(chat_format)
+    prompts = [prompt_of(chat_format, each) for each in questions]
+    sampling = Sampling(ends=prompts[0].stop_tokens, stop_strings=chat_format.sampling.stop_strings).varied()
+    writer = Writer(chat_format.tokenizer, sampling, WHOLE_TOKENS_MAX)
+    with explain_out_of_memory("answering", remedy="use the CPU: --device cpu"):
+        answers = writer.answers(decoder, prompts, progress)
+    return [writer.text(each) + CUT_OFF * (writer.outcome(each) != "ends") for each in answers]
 
 
 def write_sample(

@@ -18,6 +18,7 @@ from gossamer.node.model.choosing import choose_weights
 from gossamer.node.model.frozen_base import frozen_base_on
 from gossamer.node.model.last_result import stored_pretrained, stored_tensors
 from gossamer.node.model.named_models import NamedModel, check_has_adapters
+from gossamer.node.model.stored_weights import stored_weights
 from gossamer.node.model.weights import ModelKind
 from gossamer.node.runs.past_runs import PastRun
 from gossamer.node.runs.stored_run import StoredRun
@@ -32,6 +33,7 @@ from gossamer.training.models.description import as_trained, with_template_marke
 from gossamer.training.models.formats.table import dtype_of
 from gossamer.training.models.tuning.learned_template import chats_after, has_learned_template
 from gossamer.training.models.tuning.tuned_model import TunedModel
+from gossamer.training.outer.model_hash import model_hash
 from gossamer.training.spec.models import GptSpec, HuggingFaceSpec
 from gossamer.training.spec.run_spec import RunSpec
 
@@ -48,6 +50,8 @@ class LoadedModel:
     """The window of ``sample``, and whether it asks a question."""
     which: ModelKind | None = None
     spec: RunSpec | None = None
+    weights_hash: str = ""
+    """That of a run's trained weights."""
 
     def answer(self, request: Chat, show: Callable[[ChatPart], None]) -> ChatReply:
         if self.spec:
@@ -109,16 +113,21 @@ async def load_last_result(
     model = tuned.model if tuned else build_builtin_model(spec)
     layout = ParameterLayout.of(model, spec.exchange.fragments)
 
-    async def load(kind: ModelKind) -> Decoder:
-        is_loaded = kind == "base" and tuned and not spec.start
-        return Decoder(
-            with_weights(model, {} if is_loaded else await stored_tensors(home, stored, tuned, layout, kind))
-        )
+    async def load(kind: ModelKind) -> tuple[Decoder, str]:
+        if kind == "base":
+            tensors = (
+                {} if tuned and not spec.start else await stored_tensors(home, stored, tuned, layout, kind)
+            )
+            return Decoder(with_weights(model, tensors)), ""
+        values, provenance = await stored_weights(stored, layout, kind)
+        return Decoder(with_weights(model, layout.views(values))), (
+            provenance.state or model_hash(spec, values)
+        ).hex()
 
-    which, decoder = await choose_weights(which, stored.chosen_best, load)
-    loaded = LoadedModel(chat_format, {which: decoder}, spec.model.context, is_chat_run, which, spec)
+    which, (decoder, digest) = await choose_weights(which, stored.chosen_best, load)
+    loaded = LoadedModel(chat_format, {which: decoder}, spec.model.context, is_chat_run, which, spec, digest)
     if with_base:
-        loaded.decoders["base"] = await load("base")
+        loaded.decoders["base"], _ = await load("base")
     return loaded
 
 

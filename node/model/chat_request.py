@@ -8,6 +8,7 @@ from msgspec import Meta
 from gossamer.node.params import Params
 
 MESSAGES_MAX = 1 << 14
+QUESTIONS_MAX = 300
 CONTEXT_MIN, CONTEXT_MAX = 8, 1 << 20
 SEED_MAX = (1 << 63) - 1
 
@@ -50,6 +51,20 @@ class Sample(Params, frozen=True, omit_defaults=True):
     which: Literal["anchor", "live", "best", "base"] | None = None
     """None means the same as in ``Chat``."""
     raw: bool = False
+
+
+class AnswerAll(Params, frozen=True):
+    """``answer_all`` -> BothAnswers: let the base model and the weights answer the questions of a ballot."""
+
+    questions: Annotated[list[str], Meta(min_length=1, max_length=QUESTIONS_MAX)]
+    which: Literal["anchor", "live", "best"] | None = None
+
+
+class BothAnswers(msgspec.Struct, frozen=True):
+    first: list[str]
+    second: list[str]
+    weights: str = ""
+    """The hash of the second model's weights, if it is a run's."""
 
 
 class ChatPart(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):

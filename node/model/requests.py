@@ -99,6 +99,12 @@ class AnswerHeldOut(_Request, frozen=True):
     """-> list[Answered]: the answers of the weights to a few held-out questions."""
 
 
+class AnswerQuestions(_Request, frozen=True):
+    """-> list[str]: the whole answers of the weights."""
+
+    questions: list[str]
+
+
 class WriteExport(_Request, frozen=True):
     """-> dict: write the weights, and summarize the export."""
 
@@ -153,6 +159,7 @@ ModelRequest = (
     | ScoreSample
     | CompareBases
     | AnswerHeldOut
+    | AnswerQuestions
     | WriteExport
     | WriteSample
     | CheckChat

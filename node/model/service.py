@@ -23,6 +23,7 @@ from gossamer.node.model import answering
 from gossamer.node.model.requests import (
     AdvanceAnswer,
     AnswerHeldOut,
+    AnswerQuestions,
     BeginAnswer,
     CheckChat,
     CompareBases,
@@ -93,7 +94,9 @@ class ModelService:
         """Return whether ``request`` must run between two steps. Any other may run on any thread."""
         if isinstance(request, BeginAnswer | AdvanceAnswer | EndAnswer):
             return self._alternates
-        return isinstance(request, MeasureLoss | ScoreSample | CompareBases | AnswerHeldOut | WriteSample)
+        return isinstance(
+            request, MeasureLoss | ScoreSample | CompareBases | AnswerHeldOut | AnswerQuestions | WriteSample
+        )
 
     def answer(self, request: ModelRequest, weights: Mapping[str, Tensor]) -> object:
         match request:
@@ -113,6 +116,10 @@ class ModelService:
             case AnswerHeldOut():
                 with explain_out_of_memory("running the model", remedy=OUT_OF_MEMORY_REMEDY):
                     return self._answer_held_out(weights)
+            case AnswerQuestions(questions=questions):
+                answering.check_model_kind(self._spec)
+                decoder = self._decoder(self._model, weights)
+                return answering.whole_answers(self._chat_format(), decoder, questions, self._scorer.progress)
             case WriteSample():
                 with explain_out_of_memory("running the model", remedy=OUT_OF_MEMORY_REMEDY):
                     return self._sample(request, weights)

@@ -2,12 +2,12 @@
 
 import math
 from collections.abc import Sequence
-from typing import TYPE_CHECKING, Self
+from typing import TYPE_CHECKING, Any, Self
 
 from gossamer.node.status import Answers
 
 if TYPE_CHECKING:
-    from gossamer.training.chat.chat_check import Outcome
+    from gossamer.training.chat.many_answers import Outcome
 
 ENDED_MIN = 0.9
 """Beyond its noise, a smaller share of the answers that used to end is damage."""
@@ -17,7 +17,7 @@ ASKED_MIN = 5
 
 class AnswerCounts(Answers, frozen=True, kw_only=True):
     @classmethod
-    def counting(cls, before: Sequence[Outcome], after: Sequence[Outcome], **fields: object) -> Self:
+    def counting(cls, before: Sequence[Outcome], after: Sequence[Outcome], **fields: Any) -> Self:
         """Nothing counts unless both models have answered the same number of questions."""
         if len(before) != len(after):
             before = after = ()
@@ -37,6 +37,12 @@ class AnswerCounts(Answers, frozen=True, kw_only=True):
         error = math.sqrt(loops * (1 - loops / max(1, 2 * self.asked)))
         has_fewer_ends = self.ended_after < ENDED_MIN * self.ended_before - math.sqrt(self.asked)
         return has_fewer_ends or self.looped_after - self.looped_before > 2 * error
+
+    @property
+    def are_in_other_language(self) -> bool:
+        """Whether at most half of them are in the taught language."""
+        count = self.in_language_after
+        return count is not None and self.asked >= ASKED_MIN and 2 * count <= self.asked
 
     @property
     def mostly_end(self) -> bool:

@@ -1,5 +1,7 @@
 """Words what the chat check has found, and claims nothing that it has not. No I/O."""
 
+from typing import Any
+
 from gossamer.common.formatting import pluralize
 from gossamer.node.result.answer_counts import ASKED_MIN, AnswerCounts
 from gossamer.node.result.comparison import ChatComparison
@@ -19,13 +21,14 @@ def chat_result(chat: ChatComparison) -> ChatResult:
     )
 
 
-def _counts(counts: AnswerCounts) -> dict[str, int]:
+def _counts(counts: AnswerCounts) -> dict[str, Any]:
     return {name: getattr(counts, name) for name in Answers.__struct_fields__}
 
 
 def chat_verdict(chat: ChatComparison) -> str:
     if chat.still_chats:
-        return "it still chats"
+        is_foreign = chat.taught and chat.taught.are_in_other_language
+        return f"it still chats, but seldom {TAUGHT}" if is_foreign else "it still chats"
     if chat.is_damaged:
         return f"it chats worse than before{'' if chat.is_damaged_in_english else f' {TAUGHT}'}"
     if chat.founders_loops:
@@ -40,9 +43,13 @@ def chat_verdict(chat: ChatComparison) -> str:
 
 
 def counts_text(counts: AnswerCounts, language: str) -> str:
-    answers = pluralize(counts.asked, "answer")
-    text = f"of {answers} {language}, {counts.ended_before} end before and {counts.ended_after} after"
+    answers = pluralize(counts.asked, "question")
+    text = f"to {answers} {language}, {counts.ended_before} answers end before and {counts.ended_after} after"
     has_loops = counts.looped_before or counts.looped_after
+    if counts.in_language_after is not None:
+        text += (
+            f", {counts.in_language_before} are in that language before and {counts.in_language_after} after"
+        )
     return (
         f"{text}, and {counts.looped_before} loop before and {counts.looped_after} after"
         if has_loops

@@ -14,6 +14,7 @@ from msgspec.structs import replace
 
 from gossamer.node.result.answer_counts import AnswerCounts
 from gossamer.node.result.pair_comparison import PairComparison
+from gossamer.node.result.votes import Vote
 from gossamer.node.status import Verdict
 
 if TYPE_CHECKING:
@@ -29,6 +30,10 @@ CHAT_DRIFT_MAX = 0.2
 """Beyond its noise, a larger rise of the loss on former answers is damage."""
 _T_SERIES = (1.95996, 2.37227, 2.82250, 2.55585, 1.58953)
 """The 97.5% quantile of Student's t distribution, in powers of 1 / (degrees of freedom)."""
+
+
+def t_quantile(freedom: float) -> float:
+    return math.fsum(term / freedom**power for power, term in enumerate(_T_SERIES))
 
 
 class Comparison(msgspec.Struct, frozen=True, kw_only=True):
@@ -57,6 +62,8 @@ class Comparison(msgspec.Struct, frozen=True, kw_only=True):
     """For the first source and the earlier text together, if text has been added to an earlier run's."""
     from_base: Comparison | None = None
     """The same with the base model in place of the initial weights, if these are an earlier run's result."""
+    vote: Vote | None = None
+    """That of speakers on the trained weights and the base model. ``Measurements.of`` adds it."""
 
     @property
     def leading(self) -> Comparison:
@@ -70,10 +77,7 @@ class Comparison(msgspec.Struct, frozen=True, kw_only=True):
     @property
     def margin(self) -> float | None:
         """Half the width of the 95% confidence interval of the change."""
-        if self.standard_error is None:
-            return None
-        freedom = self.documents - 1
-        return self.standard_error * math.fsum(term / freedom**power for power, term in enumerate(_T_SERIES))
+        return None if self.standard_error is None else self.standard_error * t_quantile(self.documents - 1)
 
     @property
     def verdict(self) -> Verdict:
@@ -117,7 +121,12 @@ class ChatComparison(AnswerCounts, frozen=True, kw_only=True):
             former_answers=compare(before.former_answers, after.former_answers)
             if is_paired
             else Comparison(),
-            taught=AnswerCounts.counting(before.taught, after.taught)
+            taught=AnswerCounts.counting(
+                before.taught,
+                after.taught,
+                in_language_before=before.in_language,
+                in_language_after=after.in_language,
+            )
             if before.taught and after.taught
             else None,
             founders_loops=sum(old != new == "loops" for old, new in founders),

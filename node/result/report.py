@@ -38,17 +38,19 @@ def run_result(
             count * history.timed_s / history.timed_tokens for count in (own_tokens, tokens)
         )
     about = "at least" if any(member.tokens is None for member in members) else "about"
-    last_run, compared = _last_run(spec, losses), losses.from_base or losses
+    last_run, compared, vote = _last_run(spec, losses), losses.from_base or losses, losses.vote
     losses = compared.leading
     sources, pairs, bits = _sources(spec, compared), _pairs(spec, compared), losses.bits or Comparison()
     findings = [
         ("score", _bits_text(bits)),
         ("pairs", _pairs_text(spec, compared, own)),
         ("chat", _chat_text(compared.chat)),
+        ("vote", vote.text if vote else ""),
         ("last run", last_run.text if last_run else ""),
         ("loss", _loss_text(losses, unit)),
         *(("source", each.text) for each in sources),
         ("scope", _scope_text(spec, losses)),
+        ("to try", _advice(pairs, compared.chat)),
     ]
     verdict_text = _verdict_text(losses, _held_out_name(spec, own), own)
     verdict_text += _elsewhere(sources, pairs, compared.chat)
@@ -86,7 +88,8 @@ def run_result(
 
 
 def interim_result(spec: RunSpec, measurements: Measurements, history: RunHistory) -> InterimResult | None:
-    losses = measurements.comparisons.get(measurements.interim.weights)
+    weights = measurements.interim.weights
+    losses = measurements.of(weights, None, None) if weights in measurements.comparisons else None
     return (
         InterimResult(step=measurements.interim.step, result=run_result(spec, losses, history))
         if losses
@@ -210,6 +213,21 @@ def _chat_text(chat: ChatComparison | None) -> str:
     texts = [counts_text(chat, "in English"), *([counts_text(chat.taught, TAUGHT)] if chat.taught else [])]
     losses = _before_and_after(chat.former_answers) or "not finite"
     return f"{'; '.join(texts)}; the loss on the untrained model's answers is {losses}"
+
+
+def _advice(pairs: PairsResult | None, chat: ChatComparison | None) -> str:
+    texts = []
+    if chat and chat.taught and chat.taught.are_in_other_language:
+        texts.append(
+            f"for more answers {TAUGHT}, train on more text or for more epochs, best on text with questions and"
+            " answers, or add a few conversations"
+        )
+    if pairs and pairs.verdict == "worse":
+        texts.append(
+            "for better grammar, check that the text is correct and spelled like the pairs, add more of it, or halve"
+            " the learning rate"
+        )
+    return "; ".join(texts)
 
 
 def _held_out_name(spec: RunSpec, own: str) -> str:

@@ -9,6 +9,7 @@ from gossamer.gossip.disk import Disk
 from gossamer.gossip.stored_file import HASHED_JSON, StoredFile
 from gossamer.node.result.comparison import Comparison
 from gossamer.node.result.interim import Interim
+from gossamer.node.result.votes import Vote
 from gossamer.training.spec.run_spec import RunSpec
 
 COMPARISONS_MAX = 16
@@ -20,6 +21,8 @@ class Measurements(msgspec.Struct, frozen=True, kw_only=True):
     final: str = ""
     """The hash of the weights with which the run ended, once they are measured."""
     interim: Interim = Interim()
+    votes: dict[str, Vote] = {}
+    """By the same hash."""
 
     def has_pair(self, weights: str) -> bool:
         return weights in self.comparisons and self.comparisons[weights].before is not None
@@ -37,13 +40,14 @@ class Measurements(msgspec.Struct, frozen=True, kw_only=True):
         entries = [*(self.comparisons | {weights: comparison}).items()]
         return replace(self, comparisons=dict(entries[-COMPARISONS_MAX:]))
 
+    def with_vote(self, weights: str, vote: Vote) -> Measurements:
+        return replace(self, votes=dict([*(self.votes | {weights: vote}).items()][-COMPARISONS_MAX:]))
+
     def of(self, weights: str, before: float | None, after: float | None) -> Comparison:
         """Return the comparison of ``weights``, or else the mean losses that a node of any release records."""
-        if weights in self.comparisons:
-            return self.comparisons[weights]
-        if after is not None and not math.isfinite(after):
-            return Comparison(before=before, has_diverged=True)
-        return Comparison(before=before, after=after)
+        has_diverged = after is not None and not math.isfinite(after)
+        means = Comparison(before=before, after=None if has_diverged else after, has_diverged=has_diverged)
+        return replace(self.comparisons.get(weights, means), vote=self.votes.get(weights))
 
 
 MEASUREMENTS_FILE = StoredFile("result.json", Measurements, HASHED_JSON)

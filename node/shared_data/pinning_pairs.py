@@ -1,5 +1,6 @@
 """``--pairs``: pins a table of sentence pairs in a run spec, and checks that the run does not train on it."""
 
+from collections.abc import Iterator
 from itertools import chain
 from pathlib import Path
 
@@ -11,7 +12,7 @@ from gossamer.gossip.blobs.manifests import Blob
 from gossamer.node.downloads.hub_data import local_data
 from gossamer.node.home.folder import Home
 from gossamer.node.runs.pair_files import intact_pairs_file, keep_pairs
-from gossamer.training.data.documents import DataError
+from gossamer.training.data.documents import DataError, Document
 from gossamer.training.data.evaluation.occurrences import occurring
 from gossamer.training.data.evaluation.pair_columns import PairColumns
 from gossamer.training.data.evaluation.pairs import pairs_to_bytes, read_pairs, stored_pairs
@@ -67,15 +68,19 @@ def with_pairs_checked_in(spec: RunSpec, data: DataLocation, home: Home) -> RunS
     return replace(spec, data=replace(spec.data, pairs=replace(spec.pairs, seen=seen)))
 
 
-def _seen(spec: RunSpec, pairs: list[Pair], data: DataLocation) -> int:
-    """Count the pairs whose right sentence is in ``data``. Raises DataError if the table itself is."""
+def trained_documents(spec: RunSpec, data: DataLocation) -> Iterator[Document]:
+    """Yield those of all sources that are trained and within reach. Raises GossamerError."""
     first = MixedSource("", 1, "jsonl" if isinstance(spec.data, JsonlDataSpec) else "text", data)
-    documents = chain.from_iterable(
+    return chain.from_iterable(
         training_documents(source, location)
         for _, share, source, location in (first, *data.mixed)
         if share and (location.remote or (location.path and location.path.exists()))
     )
-    found = occurring(set(chain.from_iterable(pairs)), documents)
+
+
+def _seen(spec: RunSpec, pairs: list[Pair], data: DataLocation) -> int:
+    """Count the pairs whose right sentence is in ``data``. Raises DataError if the table itself is."""
+    found = occurring(set(chain.from_iterable(pairs)), trained_documents(spec, data))
     distinct = [pair for pair in pairs if on_one_line(pair[0]) != on_one_line(pair[1])]
     if 2 * sum(found.issuperset(pair) for pair in distinct) > len(pairs):
         raise DataError(

@@ -4,27 +4,23 @@ import itertools
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from functools import cached_property
-from typing import Any, Literal
+from typing import Any
 
 import numpy as np
 from torch import Tensor
 
 from gossamer.training.chat.decoding import Decoder, with_weights, without_adapters
-from gossamer.training.chat.lockstep import Lockstep, Writing, until
-from gossamer.training.chat.loops import is_looping
+from gossamer.training.chat.language import Language
+from gossamer.training.chat.lockstep import Writing
+from gossamer.training.chat.many_answers import Outcome, Writer, prompt_of
 from gossamer.training.chat.prompts import ChatError, ChatFormat, Prompt
 from gossamer.training.chat.sampler import drawn
 from gossamer.training.data.batches.windows import IGNORE_INDEX
-from gossamer.training.data.documents import ChatMessage
 from gossamer.training.models.adapters import lora
 from gossamer.training.tokens.dataset import PackedSequences
 
 ANSWER_TOKENS_MAX, THINKING_TOKENS_MAX = 256, 1000
 TAUGHT_QUESTIONS = 16
-LOOP_CHECK_TOKENS = 16
-"""An answer is checked for a loop after every so many tokens, and is not written on if it has one."""
-
-type Outcome = Literal["ends", "loops", "goes on"]
 
 QUESTIONS = (
     "Name a fruit that grows in cold countries.",
@@ -67,13 +63,15 @@ class ChatCheck:
         model: Any,
         questions: Sequence[str] = QUESTIONS,
         taught: Iterable[str] = (),
+        language: Language | None = None,
     ) -> None:
         self.questions, self.taught = questions, _distinct_prompts(chat_format, taught)
         """Those in the taught language come last. Their answers are meant to change, so they are not scored."""
-        self._prompts = [*(_prompt(chat_format, each) for each in questions), *self.taught.values()]
-        self._tokenizer, self._model = chat_format.tokenizer, model
-        self._sampling = chat_format.sampling.ending_at(self._prompts[0].stop_tokens)
-        self._tokens_max = THINKING_TOKENS_MAX if chat_format.always_thinks else ANSWER_TOKENS_MAX
+        self._prompts = [*(prompt_of(chat_format, each) for each in questions), *self.taught.values()]
+        self._model, self.language = model, language
+        sampling = chat_format.sampling.ending_at(self._prompts[0].stop_tokens)
+        tokens_max = THINKING_TOKENS_MAX if chat_format.always_thinks else ANSWER_TOKENS_MAX
+        self._writer = Writer(chat_format.tokenizer, sampling, tokens_max, drawn)
         self.progress: Callable[[str], None] = lambda _: None
 
     def former_answers(self) -> Iterator[PackedSequences]:
@@ -83,59 +81,29 @@ class ChatCheck:
         """
         return map(_as_sequence, self._former[: len(self.questions)])
 
-    def outcomes(self, weights: Mapping[str, Tensor]) -> list[Outcome]:
-        """Let the model with these trained ``weights`` answer, and return how each answer turns out."""
+    def answers(self, weights: Mapping[str, Tensor]) -> list[tuple[Outcome, str]]:
+        """Let the model with these trained ``weights`` answer, and return how each answer turns out, and its text."""
         is_untrained = lora.change_nothing(weights)
-        answers = self._former if is_untrained else self._answers(with_weights(self._model, weights))
-        return [self._outcome(each) for each in answers]
+        answers = self._former if is_untrained else self._write(with_weights(self._model, weights))
+        return [(self._writer.outcome(each), self._writer.text(each)) for each in answers]
 
-    def _outcome(self, answer: Writing) -> Outcome:
-        if self._loops(answer.whole[answer.start :]):
-            return "loops"
-        return "ends" if answer.end and answer.end.reason == "stop" else "goes on"
-
-    def _loops(self, tokens: list[int]) -> bool:
-        return is_looping(self._tokenizer.decode(tokens, skip_special_tokens=False))
-
-    def _loop_check(self, start: int) -> Callable[[list[int]], bool]:
-        return lambda tokens: not (len(tokens) - start) % LOOP_CHECK_TOKENS and self._loops(tokens[start:])
+    def outcomes(self, weights: Mapping[str, Tensor]) -> list[Outcome]:
+        return [outcome for outcome, _ in self.answers(weights)]
 
     @cached_property
     def _former(self) -> list[Writing]:
-        return self._answers(without_adapters(self._model))
+        return self._write(without_adapters(self._model))
 
-    def _answers(self, model: Any) -> list[Writing]:
-        decoder, prompts, answers = Decoder(model), self._prompts, list[Writing]()
-        length = min(prompts[0].context - 1, max(len(each.tokens) for each in prompts) + self._tokens_max)
-        for batch in itertools.batched(prompts, decoder.rows_in_memory(length), strict=False):
-            scripts = [
-                until(
-                    each.tokens,
-                    self._sampling,
-                    self._tokenizer,
-                    self._tokens_max,
-                    self._loop_check(len(each.tokens)),
-                )
-                for each in batch
-            ]
-            texts = Lockstep(decoder, scripts, self._sampling, seed=len(answers), targets=drawn)
-            for done, _ in enumerate(texts.passes(length), texts.shared):
-                self.progress(f"answering {len(batch)} questions, token {done} of at most {length}")
-            answers += texts.writings
-        return answers
+    def _write(self, model: Any) -> list[Writing]:
+        return self._writer.answers(Decoder(model), self._prompts, self.progress)
 
 
 def _distinct_prompts(chat_format: ChatFormat, questions: Iterable[str]) -> dict[str, Prompt]:
     prompts: dict[str, Prompt] = {}
     for question in itertools.takewhile(lambda _: len(prompts) < TAUGHT_QUESTIONS, questions):
         with suppress(ChatError):  # It is too long for the model.
-            prompts[question] = _prompt(chat_format, question)
+            prompts[question] = prompt_of(chat_format, question)
     return prompts
-
-
-def _prompt(chat_format: ChatFormat, question: str) -> Prompt:
-    messages, context = [ChatMessage("user", question)], chat_format.context(None)
-    return chat_format.prompt(messages, context=context, max_tokens=None, think=chat_format.least_thinking)
 
 
 def _as_sequence(answer: Writing) -> PackedSequences:

@@ -17,7 +17,9 @@ from torch import Tensor
 from gossamer.common.errors import GossamerError
 from gossamer.common.formatting import pluralize
 from gossamer.common.out_of_memory import explain_out_of_memory
-from gossamer.training.chat.chat_check import ChatCheck, Outcome
+from gossamer.training.chat.chat_check import ChatCheck
+from gossamer.training.chat.language import Language
+from gossamer.training.chat.many_answers import Outcome
 from gossamer.training.chat.prompts import ChatFormat
 from gossamer.training.chat.taught_questions import messages_in
 from gossamer.training.data.batches.windows import IGNORE_INDEX, Batch
@@ -105,6 +107,8 @@ class ChatScores(msgspec.Struct, frozen=True):
     """The same in the taught language."""
     founders: int = 0
     """This many of those answer the founder's questions. They come first."""
+    in_language: int | None = None
+    """This many of them are written in the taught language. None if it cannot be told from English."""
 
 
 class Unwanted(Exception):
@@ -161,11 +165,11 @@ class HeldOutScorer:
         assert isinstance(self.task, LanguageTask)
         check.progress = self._show
         former = map(self.task.as_batch, check.former_answers())
-        losses, outcomes = self._score(weights, HeldOutSource(former)), check.outcomes(weights)
-        founders = len(check.taught.keys() & self.task.questions)
-        return ChatScores(
-            losses, outcomes[: len(check.questions)], outcomes[len(check.questions) :], founders
-        )
+        losses, answers = self._score(weights, HeldOutSource(former)), check.answers(weights)
+        outcomes, english = [outcome for outcome, _ in answers], len(check.questions)
+        founders, language = len(check.taught.keys() & self.task.questions), check.language
+        in_language = sum(language.has(text) for _, text in answers[english:]) if language else None
+        return ChatScores(losses, outcomes[:english], outcomes[english:], founders, in_language)
 
     @cached_property
     def _chat_check(self) -> ChatCheck | None:
@@ -173,8 +177,9 @@ class HeldOutScorer:
         if not (isinstance(task, LanguageTask) and task.checks_chat):
             return None
         with closing(ChatFormat(task.described, style=task.prompt_style)) as chat_format:
+            taught = chain(task.questions, messages_in(task.held_out_texts()))
             return ChatCheck(
-                chat_format, task.model, taught=chain(task.questions, messages_in(task.held_out_texts()))
+                chat_format, task.model, taught=taught, language=Language.of(task.held_out_texts())
             )
 
     def _text_scorer(self, context: int) -> TextScorer:

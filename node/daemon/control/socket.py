@@ -31,9 +31,10 @@ from gossamer.common.system import files
 from gossamer.gossip.membership.messages import FINISH_IN_S_MAX
 from gossamer.gossip.stewards.messages import NOTICE_CHARS_MAX
 from gossamer.node.daemon.control.endpoints import Endpoint, endpoint_at
-from gossamer.node.model.chat_request import Chat, Sample
+from gossamer.node.model.chat_request import AnswerAll, Chat, Sample
 from gossamer.node.model.export_request import Export
 from gossamer.node.params import Params
+from gossamer.node.result.votes import Vote
 
 LIMITS = Limits()
 log = structlog.get_logger()
@@ -157,6 +158,13 @@ class Score(Params, frozen=True):
     context: Annotated[int, Meta(ge=8)] | None = None
 
 
+class RecordVote(Params, frozen=True):
+    """``record_vote`` -> {}: state a ballot's count in the result and the model card of the weights with this hash."""
+
+    weights: Annotated[str, Meta(max_length=64)]
+    vote: Vote
+
+
 EXPIRES_S_MAX = 100 * 365 * 86400
 
 
@@ -237,6 +245,8 @@ METHODS: Mapping[str, type[Params]] = {
     "export": Export,
     "evaluate": Evaluate,
     "score": Score,
+    "answer_all": AnswerAll,
+    "record_vote": RecordVote,
     "sample": Sample,
     "chat": Chat,
     "invite": MakeInvite,

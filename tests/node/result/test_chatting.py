@@ -1,5 +1,6 @@
 """The result says whether a taught model still chats, and shows its answers to questions in the language."""
 
+import random
 from contextlib import closing
 
 import numpy as np
@@ -11,6 +12,7 @@ from gossamer.node.result.report import run_result
 from gossamer.training.chat.chat_check import ANSWER_TOKENS_MAX, QUESTIONS, ChatCheck
 from gossamer.training.chat.decoding import Decoder
 from gossamer.training.chat.examples import answer_held_out
+from gossamer.training.chat.language import Language
 from gossamer.training.chat.loops import is_looping
 from gossamer.training.chat.prompts import ChatFormat
 from gossamer.training.chat.taught_questions import messages_in
@@ -27,9 +29,10 @@ def outcomes(count, ended, looped=0):
 
 
 def result_of(before, after, on_answers=0.7, founders=0):
-    def losses_of(loss, on_answers, english, taught):
+    def losses_of(loss, on_answers, english, taught, in_language=None):
         former = DocumentLosses([10 * on_answers] * len(english), [10] * len(english))
-        return DocumentLosses([10 * loss] * 9, [10] * 9, chat=ChatScores(former, english, taught, founders))
+        chat = ChatScores(former, english, taught, founders, in_language)
+        return DocumentLosses([10 * loss] * 9, [10] * 9, chat=chat)
 
     losses = compare(losses_of(3, 0.7, *before), losses_of(2, on_answers, *after))
     return run_result(spec_with({}), losses, history_of())
@@ -57,6 +60,36 @@ def test_the_verdict_says_whether_the_model_still_chats(after, options, ending):
     assert (result.chat.still_chats, result.chat.is_damaged) == ("still" in ending, "worse" in ending)
 
 
+@pytest.mark.parametrize(("count", "are_few"), [(8, True), (9, False)])
+def test_the_result_counts_the_answers_in_the_taught_language_and_says_what_to_try(count, are_few):
+    result = result_of((*SOUND, 2), (*SOUND, count))
+    rows = dict(result.rows())
+    assert (result.chat.taught.in_language_before, result.chat.taught.in_language_after) == (2, count)
+    assert f"2 are in that language before and {count} after" in rows["chat"]
+    assert ("seldom" in rows["result"], "more text" in rows.get("to try", "")) == (are_few, are_few)
+
+
+def invented(letters, seed):
+    rng = random.Random(0)
+    words = ["".join(rng.choice(each) for each in letters * rng.randint(1, 3)) for _ in range(150)]
+    return " ".join(random.Random(seed).choices(words, k=60)).capitalize() + "."
+
+
+@pytest.mark.parametrize(
+    "letters", [("ktpmnw", "aiu"), ("бвгджк", "аоуы"), ("कखगनम", "ािी"), ("山川日月人大小中",)]
+)
+def test_a_language_that_no_library_knows_is_told_from_others(letters):
+    language = Language.of(invented(letters, seed) for seed in range(12))
+    assert all(language.has(invented(letters, seed)[:80].upper()) for seed in range(20, 40))
+    others = [*QUESTIONS, "", "12 + 30 = 42", invented(("βγδ", "αεο"), 0), invented(("szrl", "eoy"), 0)]
+    assert not any(map(language.has, others))
+
+
+def test_english_and_a_short_sample_are_no_language_to_count():
+    assert Language.of(QUESTIONS * 3) is None
+    assert Language.of(["Mae'r gath yn cysgu."]) is None
+
+
 def test_answers_that_never_end_show_nothing():
     endless = outcomes(24, 0), outcomes(16, 0)
     assert "could not be judged" in result_of(endless, endless).verdict_text
@@ -65,8 +98,8 @@ def test_answers_that_never_end_show_nothing():
 def test_the_result_counts_both_languages():
     result = result_of(SOUND, (outcomes(24, 19), outcomes(16, 3, 12)), on_answers=0.75)
     assert dict(result.rows())["chat"] == (
-        "of 24 answers in English, 20 end before and 19 after;"
-        " of 16 answers in the taught language, 13 end before and 3 after, and 0 loop before and 12 after;"
+        "to 24 questions in English, 20 answers end before and 19 after;"
+        " to 16 questions in the taught language, 13 answers end before and 3 after, and 0 loop before and 12 after;"
         " the loss on the untrained model's answers is 0.7000 before, 0.7500 after"
     )
 

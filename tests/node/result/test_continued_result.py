@@ -37,6 +37,7 @@ def test_the_change_since_the_base_leads_and_that_of_the_last_run_follows():
     assert result.last_run.bits_per_byte_before == pytest.approx(3.125)
     rows = dict(result.rows())
     assert list(rows)[:4] == ["result", "score", "pairs", "last run"]
+    assert "halve the learning rate" in rows["to try"]
     assert ("-15.0" in rows["pairs"], "+15.0" in rows["last run"], "3.5 KiB" in rows["score"]) == (True,) * 3
 
 
