@@ -32,47 +32,6 @@ FAULT = (
     '<UPnPError xmlns="urn:schemas-upnp-org:control-1-0"><errorCode>{}</errorCode></UPnPError>'
     "</detail></s:Fault></s:Body></s:Envelope>"
 )
-TYPES = {
-    **dict.fromkeys(("RemoteHost", "Protocol", "InternalClient", "PortMappingDescription"), "string"),
-    **dict.fromkeys(("ExternalIPAddress", "ConnectionStatus"), "string"),
-    **dict.fromkeys(("ExternalPort", "InternalPort", "LeaseDuration", "Uptime"), "ui4"),
-    "Enabled": "boolean",
-}
-KEY, VALUE = (
-    "RemoteHost ExternalPort Protocol",
-    "InternalPort InternalClient Enabled PortMappingDescription LeaseDuration",
-)
-ACTIONS = {
-    "GetStatusInfo": ("", "ConnectionStatus Uptime"),
-    "GetExternalIPAddress": ("", "ExternalIPAddress"),
-    "AddPortMapping": (f"{KEY} {VALUE}", ""),
-    "GetSpecificPortMappingEntry": (KEY, VALUE),
-    "DeletePortMapping": (KEY, ""),
-}
-"""The arguments and results of each."""
-
-
-def actions_xml() -> str:
-    def arguments(sides: tuple[str, str]) -> str:
-        return "".join(
-            f"<argument><name>New{name}</name><direction>{direction}</direction>"
-            f"<relatedStateVariable>{name}</relatedStateVariable></argument>"
-            for direction, names in zip(("in", "out"), sides, strict=True)
-            for name in names.split()
-        )
-
-    actions = "".join(
-        f"<action><name>{name}</name><argumentList>{arguments(sides)}</argumentList></action>"
-        for name, sides in ACTIONS.items()
-    )
-    variables = "".join(
-        f'<stateVariable sendEvents="no"><name>{name}</name><dataType>{kind}</dataType></stateVariable>'
-        for name, kind in TYPES.items()
-    )
-    return (
-        f'<scpd xmlns="urn:schemas-upnp-org:service-1-0"><actionList>{actions}</actionList>'
-        f"<serviceStateTable>{variables}</serviceStateTable></scpd>"
-    )
 
 
 class Gateway(ThreadingHTTPServer):
@@ -87,6 +46,11 @@ class Gateway(ThreadingHTTPServer):
         self.control = f"http://{control_host}:{self.server_port}/control"
         self.location = f"http://{location_host}:{self.server_port}/root.xml"
         self.padding = padding
+        self.outside = OUTSIDE
+        self.others: list[Gateway] = []
+        """They answer a search before this one does."""
+        self.searches_lost = 0
+        self.is_locked = False
         self.hosts_asked: set[str] = set()
         self.mapped: dict[str, tuple[str, ...]] = {}
         self.names: dict[str, str] = {}
@@ -119,25 +83,25 @@ class Gateway(ThreadingHTTPServer):
             while True:
                 asked, asker = self._group.recvfrom(2048)
                 kind = re.search(rb"\nST: *(\S+)", asked)
-                found = f"HTTP/1.1 200 OK\r\nST: {kind[1].decode()}\r\nUSN: uuid:1\r\nLOCATION: {self.location}\r\n\r\n"
-                self._group.sendto(found.encode(), asker)
+                self.searches_lost -= 1
+                for each in [*self.others, self] if self.searches_lost < 0 else []:
+                    found = f"HTTP/1.1 200 OK\r\nST: {kind[1].decode()}\r\nUSN: uuid:1\r\nLOCATION: {each.location}"
+                    self._group.sendto(f"{found}\r\n\r\n".encode(), asker)
 
 
 class _Answers(BaseHTTPRequestHandler):
     server: Gateway
 
     def do_GET(self) -> None:
-        if self.path == "/actions.xml":
-            return self._send(200, actions_xml())
+        if self.path != "/root.xml":  # Some routers lack the descriptions of their services.
+            return self._send(404, "")
         connection = DEVICE.format(
             "WANConnectionDevice", SERVICE.format("WANIPConnection", self.server.control)
         )
         common = SERVICE.format("WANCommonInterfaceConfig", "/common")
         wan = DEVICE.format("WANDevice", f"{common}<deviceList>{connection}</deviceList>")
         root = DEVICE.format("InternetGatewayDevice", f"<deviceList>{wan}</deviceList>")
-        self._send(
-            200, f'<root xmlns="urn:schemas-upnp-org:device-1-0">{root}</root>' + " " * self.server.padding
-        )
+        self._send(200, f"<root><friendlyName>A & B</friendlyName>{root}</root>" + " " * self.server.padding)
 
     def do_POST(self) -> None:
         body = self.rfile.read(int(self.headers["Content-Length"])).decode()
@@ -146,11 +110,11 @@ class _Answers(BaseHTTPRequestHandler):
         self.server.unblocked.wait()
         match action:
             case "GetStatusInfo":
-                self._reply(
-                    action, "<NewConnectionStatus>Connected</NewConnectionStatus><NewUptime>1</NewUptime>"
-                )
+                self._reply(action, "<NewConnectionStatus>Connected</NewConnectionStatus><NewUptime/>")
             case "GetExternalIPAddress":
-                self._reply(action, f"<NewExternalIPAddress>{OUTSIDE}</NewExternalIPAddress>")
+                self._reply(action, f"<NewExternalIPAddress>{self.server.outside}</NewExternalIPAddress>")
+            case "AddPortMapping" if self.server.is_locked:
+                self._send(500, FAULT.format(606))
             case "AddPortMapping" if arguments["ExternalPort"] in self.server.taken:
                 self._send(500, FAULT.format(718))
             case "AddPortMapping" if self.server.refuses_leases and arguments["LeaseDuration"] != "0":
@@ -206,6 +170,29 @@ async def test_upnp_gateway_is_discovered_and_maps_ports(monkeypatch: pytest.Mon
         gateway.unblocked.set()
         await router.delete(4101)
         assert not gateway.mapped
+
+
+async def test_every_gateway_is_tried_after_a_lost_search_and_one_on_the_internet_first() -> None:
+    with Gateway().answering() as inner, Gateway().answering() as locked, Gateway().answering() as gateway:
+        inner.outside, locked.is_locked = "192.168.0.7", True
+        gateway.others, gateway.searches_lost = [inner, locked], len(upnp.GATEWAYS)
+        router = UpnpRouter("127.0.0.1")
+        await router.discover()
+        await router.add(4101, PORT, LEASE_S)
+        assert [list(each.mapped) for each in (inner, locked, gateway)] == [[], [], ["4101"]]
+
+
+async def test_the_port_of_another_machine_is_neither_taken_nor_deleted() -> None:
+    with Gateway().answering() as gateway:
+        router = UpnpRouter("127.0.0.1")
+        await router.discover()
+        for _ in ("asked", "renewed"):
+            await router.add(4101, PORT, LEASE_S)
+        gateway.mapped["4101"] = theirs = ("TCP", "192.168.0.9", "4100", "3600", "")
+        with pytest.raises(RouterError, match="718"):
+            await router.add(4101, PORT, LEASE_S)
+        await router.delete(4101)
+        assert gateway.mapped == {"4101": theirs}
 
 
 @pytest.mark.parametrize("error", [725, 402])
