@@ -9,27 +9,16 @@
 from pathlib import Path
 from typing import NamedTuple
 
-import msgspec
 import pytest
-import torch
-import trio
-from safetensors import safe_open
-from safetensors.torch import load, load_file
+from safetensors.torch import load_file
 
-from gossamer.cli.main import main
-from gossamer.node.home.disk import LocalDisk
 from gossamer.node.home.folder import Home
-from gossamer.node.model.last_result import stored_pretrained
-from gossamer.node.runs.past_runs import past_run
 from gossamer.node.runs.trained_precision import trained_precision
-from gossamer.node.state.checkpoints import Checkpoints
-from gossamer.node.trainer.building import TrainerBuilder
-from gossamer.node.trainer.protocol import Prepare
-from gossamer.p2p.identity.keys import Identity
 from gossamer.training.privacy.ledger import Ledger
-from gossamer.training.spec.run_spec import canonical_bytes
 from tests.compatibility.stored_homes import ANY_PORT, digest_of, node, off_hours, status_when
 from tests.compatibility.stored_homes import unpack as unpack
+from tests.compatibility.stored_trainers import assert_trains_on
+from tests.compatibility.stored_trainers import resume as resume
 
 pytestmark = [pytest.mark.system, pytest.mark.usefixtures("hurried")]
 
@@ -56,45 +45,6 @@ def folder_of(name):
     return Path("home", "runs", STORED[name].run).absolute()
 
 
-@pytest.fixture
-def resume(monkeypatch):
-    """A function that returns the trainer of ``gossamer run``, built in this process, at its stored checkpoint."""
-    starts = []
-    monkeypatch.setattr("gossamer.cli.commands.launch.serve", lambda start, *_: starts.append(start))
-
-    def run(name):
-        assert main(["run", "--home", "home", "--no-public"]) == 0
-        start, folder = starts.pop(), folder_of(name)
-        assert start.run_id.hex()[:16] == STORED[name].run
-        past, peer = past_run(start.home, start.run_id), Identity.load(start.home.identity_file).peer
-        setup = Prepare(canonical_bytes(past.spec), start.config, start.home, folder, peer)
-        builder = TrainerBuilder(setup, lambda _: None)
-        builder.check()
-        builder.plan(trio.run(stored_pretrained, start.home, past))
-        trainer = builder.build(folder / "base")
-
-        checkpoint = trio.run(Checkpoints(LocalDisk(folder)).load)
-        assert checkpoint.account is not None
-        trainer.load(checkpoint.state)
-        assert trainer.step == STORED[name].step
-        torch.testing.assert_close(load(trainer.save()), load_file(folder / checkpoint.path), rtol=0, atol=0)
-        with safe_open(folder / checkpoint.path, "pt") as file:
-            place = msgspec.json.decode(file.metadata()["reading"], type=type(reading := trainer.reading()))
-        assert (reading.digest, reading.positions) == (place.digest, place.positions)
-        return trainer
-
-    return run
-
-
-def assert_trains_on(trainer):
-    step, before = trainer.step, load(trainer.save())
-    trainer.run_slice(1)
-    assert (trainer.step, trainer.dropped.count) == (step + 1, 0)
-    after = load(trainer.save())
-    changed = {name for name in before if not torch.equal(before[name], after[name])}
-    assert changed > {"weights"}, "the optimizer's state moves too"
-
-
 def exported(ask, which):
     ask("export", "--which", which, "--out", which)
     return digest_of(load_file(f"{which}/adapter_model.safetensors"))
@@ -109,7 +59,7 @@ def test_a_taught_model_keeps_all_that_it_trains_with(unpack, ask, resume, name,
     assert trained_precision(folder_of(name), "cpu") == precision
     Path("prose.jsonl").unlink()  # The shared records must suffice.
 
-    trainer = resume(name)
+    trainer = resume(STORED[name].run, STORED[name].step)
     assert trainer.task.base_precision == precision
     pairs = [tuple(line.split("\t")) for line in Path("pairs.tsv").read_text().splitlines()[1:]]
     assert trainer.task.pairs == pairs
@@ -125,7 +75,7 @@ def test_a_taught_model_keeps_all_that_it_trains_with(unpack, ask, resume, name,
 def test_a_public_run_trains_on(unpack, ask, resume, name):
     unpack(RELEASE, name)
     assert exported(ask, "merged") == STORED[name].merged
-    assert_trains_on(resume(name))
+    assert_trains_on(resume(STORED[name].run, STORED[name].step))
 
 
 @pytest.mark.parametrize("name", ["public-a", "public-b"])
@@ -144,7 +94,7 @@ def test_the_ledger_goes_on_from_the_spent_budget(unpack, ask, resume):
     stored = ledger.spent(run)
     assert (stored.epsilon, stored.epsilon_max, stored.steps) == (pytest.approx(1.92, abs=0.005), 3, 42)
 
-    trainer = resume("epsilon-a")
+    trainer = resume(STORED["epsilon-a"].run, STORED["epsilon-a"].step)
     assert trainer.privacy.epsilon == stored.epsilon  # A figure that has been shown never falls.
     assert_trains_on(trainer)
     spent = ledger.spent(run)
