@@ -648,6 +648,8 @@ class NodeStatus(msgspec.Struct, frozen=True, kw_only=True):
     """The current startup activity; empty once the node is up."""
     measuring: bool = False
     """True while the final model is being measured. The phase is then ``merging`` or ``finished``."""
+    measuring_so_far: bool = False
+    """True while the result is measured in the middle of the run, which leaves little time for steps."""
     waiting: WaitStatus | None = None
     pause: PauseStatus | None = None
     """None unless the node is paused. It stays paused if the run finishes in the meantime."""
@@ -895,6 +897,8 @@ def pause_advice(pause: PauseStatus) -> str:
 def phase_text(status: NodeStatus) -> str:
     if status.pause is not None and status.phase not in ("finished", "stopping"):
         return "keeping" if status.is_keeper else status.pause.stage
+    if status.measuring_so_far:
+        return "measuring the result so far"
     return "measuring the result" if status.measuring else status.phase
 
 

@@ -42,6 +42,7 @@ def plan_execution(
     download_folder: Path | None = None,
     machine: DeviceCapabilities | None = None,
     earlier: BaseDtype | None = None,
+    costly: frozenset[BaseDtype] = frozenset(),
 ) -> MemoryPlan | None:
     """Return the execution plan for the model of ``spec``, or None for a model that fits on any machine.
 
@@ -58,7 +59,7 @@ def plan_execution(
         config = _with_working_format(config, device)
     if work.frozen and device.type == "cuda" and may_quantize(machine, work, earlier):
         machine = _measured(_as_allowed(machine, config, spec), device, config)
-    plan = plan_within_settings(config, spec, work, machine, earlier)
+    plan = plan_within_settings(config, spec, work, machine, earlier, costly)
     if not plan.stream_from:
         return plan
     folder = config.base_path or _cached_weights(spec) or download_folder or hub.cache_folder()
@@ -69,7 +70,7 @@ def plan_execution(
         # Forward passes read less from the disk, but calibrating a run needs backward passes.
         if spec.one_byte and not (plan.forward_only or spec.needs_subspace):
             lighter = msgspec.structs.replace(config, forward_only=True)
-            return plan_execution(lighter, spec, model, download_folder, machine, earlier)
+            return plan_execution(lighter, spec, model, download_folder, machine, earlier, costly)
         raise disk_too_slow(cost, bytes_per_s, folder)
     return replace(plan, summary=f"{plan.summary}; {describe_cost(cost, work, plan, bytes_per_s)}")
 
@@ -120,6 +121,7 @@ def plan_within_settings(
     work: Workload,
     machine: DeviceCapabilities,
     earlier: BaseDtype | None = None,
+    costly: frozenset[BaseDtype] = frozenset(),
 ) -> MemoryPlan:
     """Plan for ``machine`` without using it. Raises FitError."""
     machine = _as_allowed(machine, config, spec)
@@ -140,6 +142,7 @@ def plan_within_settings(
         compiles=_expects_compilation(config, spec, work, machine),
         can_be_keeper=_is_existing_run(spec, config),
         earlier_dtype=earlier,
+        costly=costly,
     )
     if not (spec.one_byte and spec.lora):
         return plan_memory(machine, work, preferences)

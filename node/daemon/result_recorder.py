@@ -76,7 +76,11 @@ class ResultRecorder:
         node, history, merge = self._node, self._history, status.last_merge
         history.timed_tokens, history.timed_s = self.timed
         self._has_ended &= status.phase != "training"
-        status = replace(status, measuring=status.measuring or self._is_measuring(status))
+        status = replace(
+            status,
+            measuring=status.measuring or self._is_measuring(status),
+            measuring_so_far=status.phase == "training" and self._lock.locked(),
+        )
         is_resting = status.is_custom and merge is not None and status.phase in ("idle", "stopping")
         if status.measuring or not (is_resting or (self._has_ended and status.phase != "starting")):
             return replace(status, interim=interim_result(node.spec, self.measurements, history))

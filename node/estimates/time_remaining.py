@@ -24,8 +24,9 @@ WINDOW_STEPS_MIN = 8
 SAMPLES_PER_RUN = 400
 STEPS_PER_S_MIN = 1e-6
 """A lower advertised speed counts as unknown, which keeps every estimate finite."""
-FORGETTING_BYTES = 192 << 10
-"""Watching for forgetting takes about as long as a pass over this much: the general text, and the chat check."""
+FORGETTING_BYTES = 96 << 10
+"""For each model, the general text and the chat check take about as long as a pass over this much."""
+EARLIER_TEXT_BYTES = 64 << 10
 FORWARD_SHARE, FORWARD_SHARE_LORA = 0.4, 0.5
 """The time of a forward pass as a share of a training step. LoRA computes no gradients for the frozen weights."""
 BYTES_PER_TOKEN = 4
@@ -165,11 +166,19 @@ def until_last_point(
 
 def result_steps(spec: RunSpec, held_out_bytes: int) -> float:
     """Return roughly how many steps take as long as a first result, for which each model reads each source twice."""
-    per_model = 2 * held_out_bytes * (1 + len(spec.mixed_sources)) + (
-        spec.pairs.size_bytes if spec.pairs else 0
-    )
-    models = 2 + spec.starts_after_base
-    return evaluation_steps(spec, models * (per_model + FORGETTING_BYTES // 2 * spec.measures_forgetting))
+    per_model = 2 * held_out_bytes * (1 + len(spec.mixed_sources))
+    return evaluation_steps(spec, _compared_models(spec) * per_model + evidence_bytes(spec))
+
+
+def evidence_bytes(spec: RunSpec) -> int:
+    """Return how much text takes as long to read as the parts of a result that do not use the run's own data."""
+    pairs = spec.pairs.size_bytes if spec.pairs else 0
+    watched = FORGETTING_BYTES * spec.measures_general_text + EARLIER_TEXT_BYTES * bool(spec.measured_run)
+    return _compared_models(spec) * (pairs + watched)
+
+
+def _compared_models(spec: RunSpec) -> int:
+    return 2 + spec.starts_after_base
 
 
 def evaluation_steps(spec: RunSpec, held_out_bytes: int) -> float:

@@ -7,6 +7,11 @@ import structlog
 from msgspec import UNSET, UnsetType
 from msgspec.structs import replace
 
+from gossamer.node.home.folder import Home
+from gossamer.node.runs.pair_files import intact_pairs_file
+from gossamer.node.runs.past_runs import past_run
+from gossamer.node.shared_data.pinning_pairs import with_pairs_checked_in
+from gossamer.training.data.loading.location import DataLocation
 from gossamer.training.models.pretrained import Pretrained
 from gossamer.training.publish.history import History, history_in
 from gossamer.training.spec.card import LANGUAGES_MAX, NO_CARD, CardSpec
@@ -62,6 +67,26 @@ def measuring_text_of(run: str | UnsetType, spec: RunSpec) -> RunSpec:
     if spec.privacy or spec.one_byte or spec.is_from_scratch:
         return spec
     return replace(spec, data=replace(spec.data, measure_earlier=run))
+
+
+def with_earlier_tests(spec: RunSpec, home: Home, data: DataLocation) -> RunSpec:
+    """Take over the pairs and the questions of the runs behind an export, if ``home`` was in them.
+
+    The run trains on ``data``. Raises GossamerError.
+    """
+    runs = spec.earlier.runs if spec.earlier and spec.measured_run else ()
+    for past in filter(None, (past_run(home, bytes.fromhex(each.id)) for each in reversed(runs))):
+        if past.spec.questions and not spec.questions:
+            spec = replace(spec, data=replace(spec.data, questions=past.spec.questions))
+        if intact_pairs_file(home, past.spec) and not spec.pairs:
+            log.info(
+                f"the result reports the sentence pairs of {past.spec.name}, which all members receive",
+                brief=True,
+            )
+            spec = with_pairs_checked_in(
+                replace(spec, data=replace(spec.data, pairs=past.spec.pairs)), data, home
+            )
+    return spec
 
 
 def _readable_history(model: Pretrained) -> History | None:

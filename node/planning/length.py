@@ -14,7 +14,7 @@ from msgspec import UNSET
 from gossamer.common.errors import GossamerError
 from gossamer.common.formatting import rough_duration
 from gossamer.node.downloads import hub
-from gossamer.node.estimates.time_remaining import FORGETTING_BYTES, evaluation_steps
+from gossamer.node.estimates.time_remaining import evaluation_steps, evidence_bytes
 from gossamer.node.home.config import SMALL_DATA_EPOCHS, NodeConfig
 from gossamer.node.planning.epoch import Epoch, measure_epoch
 from gossamer.node.planning.request import STEPS_MAX, LengthRequest
@@ -242,9 +242,7 @@ class Length:
         if isinstance(self.epoch, Epoch):
             held_out_bytes = min(held_out_bytes, self.epoch.held_out_bytes)
         passes = EVALUATIONS + SCORINGS * isinstance(self.spec.model, HuggingFaceSpec)
-        return evaluation_steps(
-            self.spec, passes * held_out_bytes + FORGETTING_BYTES * self.spec.measures_forgetting
-        )
+        return evaluation_steps(self.spec, passes * held_out_bytes + evidence_bytes(self.spec))
 
 
 def plan_length(

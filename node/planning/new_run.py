@@ -27,7 +27,7 @@ from gossamer.node.planning.fine_tune import (
     model_facts,
     own_folder,
 )
-from gossamer.node.planning.history import with_history_of
+from gossamer.node.planning.history import with_earlier_tests, with_history_of
 from gossamer.node.planning.length import Doing, Length, find_local_model, plan_length
 from gossamer.node.planning.mixture import repetition_warnings, with_mixture
 from gossamer.node.planning.model_sizes import faster_model
@@ -108,7 +108,7 @@ def _plan_job(request: RunRequest, config: NodeConfig, doing: Doing) -> RunPlan:
         plan_model = _plan_pretraining if tune.pretraining else _plan_fine_tune
         plan = plan_model(tune, request, location, data, config, doing)
         warnings = [*text_warnings(plan.spec, tune.model.pretrained, data), *repetition_warnings(plan.length)]
-        plan = replace(_with_history(plan, tune, request), warnings=warnings)
+        plan = replace(_with_history(plan, tune, request, location), warnings=warnings)
         if cards:
             plan = replace(plan, crowd=crowd_of(cards, plan.spec, replace(tune, spec=plan.spec).work))
         if tune.counts and data:
@@ -128,14 +128,17 @@ def _plan_private(request: RunRequest, config: NodeConfig, doing: Doing) -> RunP
     tune.check(data)
     if request.testnet_nodes:
         check_room(request.testnet_nodes, config, tune.spec, tune.work)
-    plan = _with_history(_plan_fine_tune(tune, request, location, data, config, doing), tune, request)
+    plan = _with_history(
+        _plan_fine_tune(tune, request, location, data, config, doing), tune, request, location
+    )
     warnings = text_warnings(plan.spec, tune.model.pretrained, data)
     plan = replace(plan, data=DataFacts(data.source, data.description, data.corpus), warnings=warnings)
     return with_privacy_facts(plan, request, location, data, tune.model.pretrained)
 
 
-def _with_history(plan: RunPlan, tune: FineTune, request: RunRequest) -> RunPlan:
+def _with_history(plan: RunPlan, tune: FineTune, request: RunRequest, location: DataLocation) -> RunPlan:
     spec = with_history_of(plan.spec, tune.model.pretrained, request.card)
+    spec = with_earlier_tests(spec, request.home, location) if request.home else spec
     return replace(plan, length=replace(plan.length, spec=spec))
 
 

@@ -26,6 +26,8 @@ DOCUMENTS_MIN = 5
 """With fewer documents, the standard error is itself too uncertain for a verdict."""
 CHANGE_MIN = 1e-4
 """Losses are shown with four decimals, and a smaller change may be rounding."""
+LARGE_SHARE = 0.02
+"""A change by this share of the loss matters, even if the sample is too small to be sure of it."""
 CHAT_DRIFT_MAX = 0.2
 """Beyond its noise, a larger rise of the loss on former answers is damage."""
 _T_SERIES = (1.95996, 2.37227, 2.82250, 2.55585, 1.58953)
@@ -92,6 +94,14 @@ class Comparison(msgspec.Struct, frozen=True, kw_only=True):
         if self.after > self.before:
             return "worse"
         return "unclear" if self.may_be_memorized else "improved"
+
+    @property
+    def needs_larger_sample(self) -> bool:
+        """Whether the change is large, but the sample cannot tell it from noise."""
+        if self.bits is not None:
+            return self.bits.needs_larger_sample
+        is_large = abs(self.change or 0.0) > LARGE_SHARE * (self.before or 0.0)
+        return is_large and self.verdict == "unclear" and not self.may_be_memorized
 
     @property
     def may_be_memorized(self) -> bool:

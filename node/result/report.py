@@ -20,6 +20,8 @@ MAYBE_TRAINED = "the held-out data may have been trained under the rules of an e
 AGAINST_BASE = "over all runs since the base model"
 ONLY_LAST_RUN = "in the last run alone (to compare with the base model: gossamer eval)"
 VERDICTS = {"improved": "the model improved", "worse": "the model got worse", "unclear": "no clear change"}
+TOO_SMALL = "the sample is too small for a verdict"
+LARGE_PAIRS_CHANGE = 0.05
 
 
 def run_result(
@@ -114,7 +116,7 @@ def _last_run(spec: RunSpec, losses: Comparison) -> SourceResult | None:
         return None
     own, pairs = losses.leading, losses.pairs
     figure, lead = ("bits per byte", own.bits) if own.bits else ("the loss", own)
-    texts = [VERDICTS.get(own.verdict, "no verdict")]
+    texts = [_verdict_words(own)]
     if lead.change is not None:
         margin = "" if lead.margin is None else f" +/- {lead.margin:.4f}"
         texts.append(f"{figure} changed by {lead.change:+.4f}{margin}, from {lead.before:.4f}")
@@ -122,6 +124,10 @@ def _last_run(spec: RunSpec, losses: Comparison) -> SourceResult | None:
         texts.append(f"{PAIRS} had {_points(pairs)}, from {pairs.before:.1%}")
     forgotten = _elsewhere(_sources(spec, losses), None, None)
     return _source_result(spec.name, 1.0, own, f"in this run alone, {'; '.join(texts)}{forgotten}")
+
+
+def _verdict_words(losses: Comparison) -> str:
+    return TOO_SMALL if losses.needs_larger_sample else VERDICTS.get(losses.verdict, "no verdict")
 
 
 def _source_result(label: str, share: float, losses: Comparison, text: str) -> SourceResult:
@@ -152,7 +158,7 @@ def _sources(spec: RunSpec, losses: Comparison) -> list[SourceResult]:
             label,
             share,
             each,
-            f"{label} ({detail}): {_source_figures(each)}; {VERDICTS.get(each.verdict, 'no verdict')}",
+            f"{label} ({detail}): {_source_figures(each)}; {_verdict_words(each)}",
         )
         for (label, share, detail), each in zip(sources, [losses, *losses.mixed], strict=True)
     ]
@@ -211,8 +217,11 @@ def _chat_text(chat: ChatComparison | None) -> str:
     if not (chat and chat.asked):
         return ""
     texts = [counts_text(chat, "in English"), *([counts_text(chat.taught, TAUGHT)] if chat.taught else [])]
-    losses = _before_and_after(chat.former_answers) or "not finite"
-    return f"{'; '.join(texts)}; the loss on the untrained model's answers is {losses}"
+    if (former := chat.former_answers).targets:
+        texts.append(
+            f"the loss on the untrained model's answers is {_before_and_after(former) or 'not finite'}"
+        )
+    return "; ".join(texts)
 
 
 def _advice(pairs: PairsResult | None, chat: ChatComparison | None) -> str:
@@ -244,8 +253,15 @@ def _elsewhere(sources: list[SourceResult], pairs: PairsResult | None, chat: Cha
     """Say what was forgotten, what the pairs show, and whether the model still chats."""
     on_pairs = pairs.verdict if pairs else "unmeasured"
     worse = [each.label for each in sources[1:] if each.verdict == "worse"] + [PAIRS] * (on_pairs == "worse")
+    change = (
+        0.0
+        if pairs is None or pairs.accuracy_before is None
+        else pairs.accuracy_after - pairs.accuracy_before
+    )
+    are_few = pairs and LARGE_PAIRS_CHANGE < abs(change) <= (pairs.margin or 0.0)
+    unclear = f"{PAIRS} are too few for a verdict" if are_few else f"{PAIRS} show no clear gain"
     clauses = [
-        {"improved": f"it improved on {PAIRS}", "unclear": f"{PAIRS} show no clear gain"}.get(on_pairs),
+        {"improved": f"it improved on {PAIRS}", "unclear": unclear}.get(on_pairs),
         worse and f"it got worse on {', '.join(worse)}",
         chat and chat_verdict(chat),
     ]
@@ -277,7 +293,7 @@ def _verdict_text(losses: Comparison, held_out: str, own: str) -> str:
         return f"no verdict: {change} on {held_out}, but its noise has not been measured"
     if losses.may_be_memorized:
         return f"no verdict: {change}, but {_also_trained(losses)}, and may just be memorized"
-    return f"{VERDICTS[losses.verdict]} on {held_out}: {change} +/- {losses.margin:.4f} (95% confidence)"
+    return f"{_verdict_words(losses)} on {held_out}: {change} +/- {losses.margin:.4f} (95% confidence)"
 
 
 def _before_and_after(losses: Comparison) -> str:
@@ -294,7 +310,9 @@ def _loss_text(losses: Comparison, unit: str) -> str:
     if not (figures := _before_and_after(losses)):
         return ""
     data = pluralize(losses.targets, f"held-out {unit}") if losses.targets else "all held-out data"
-    rounded = "" if losses.precision in ("", "fp32") else f", with the base model in {losses.precision}"
+    rounded = (
+        "" if losses.precision in ("", "fp32") else f", trained with the base model in {losses.precision}"
+    )
     overlap = f"; {_also_trained(losses)}" if losses.also_trained else ""
     return f"{figures}, on {data}{rounded}{overlap}"
 

@@ -19,6 +19,7 @@ from gossamer.node.home.folder import Home
 from gossamer.node.migrate.code_pages import with_stored_encodings
 from gossamer.node.migrate.held_out import with_stored_held_out
 from gossamer.node.runs.pair_files import intact_pairs_file
+from gossamer.node.runs.rounding_costs import Costs
 from gossamer.node.runs.taught_text import earlier_text, keep_taught_text
 from gossamer.node.runs.trained_precision import remember_precision
 from gossamer.node.runs.unfinished import (
@@ -35,6 +36,7 @@ from gossamer.node.trainer.compiling import (
     wants_compilation,
 )
 from gossamer.node.trainer.device_team import DeviceTeam
+from gossamer.node.trainer.form_check import FormCheck
 from gossamer.node.trainer.other_ranks import Load, Loaded, raise_failure
 from gossamer.node.trainer.protocol import Prepare
 from gossamer.node.trainer.resumed_plan import plan_resuming
@@ -46,6 +48,7 @@ from gossamer.training.data.parsing.columns import Columns
 from gossamer.training.data.read_report import ReadReport
 from gossamer.training.data.shards.documents import FOLDER, ShardedData, is_sharded
 from gossamer.training.data.shards.sample import DataSample
+from gossamer.training.devices.capabilities import DeviceCapabilities
 from gossamer.training.devices.selection import driver_name, kind_of, resolve_device
 from gossamer.training.inner.data_parallel import LeadingTrainer, RankError
 from gossamer.training.inner.language_task import LanguageTask, source_of
@@ -92,6 +95,7 @@ class TrainerBuilder:
         self._on_rank_failure = on_rank_failure
         self._pretrained: Pretrained | None = None
         self._plan: MemoryPlan | None = None
+        self._machine: DeviceCapabilities | None = None
         device = setup.config.device
         if self.spec.one_byte or self.spec.privacy:  # Only ordinary steps are divided among several devices.
             device = str(resolve_device(device))
@@ -124,9 +128,14 @@ class TrainerBuilder:
         self._pretrained = pretrained
         if resolve_device(self._config.device).type == "cuda":
             keep_triton_kernels(self._setup.run_folder)
-        model = pretrained.config if pretrained else None
-        plan_for = partial(plan_resuming, self._config, self.spec, model, self._setup.run_folder)
-        self._plan = self._team.assemble(plan_for, self._setup.run_folder)
+        self._plan = self._team.assemble(self._plan_for, self._setup.run_folder)
+        self._remember_precision()
+
+    def _plan_for(self, machine: DeviceCapabilities | None, costs: Costs | None = None) -> MemoryPlan | None:
+        self._machine, model = machine, self._pretrained.config if self._pretrained else None
+        return plan_resuming(self._config, self.spec, model, self._setup.run_folder, machine, costs)
+
+    def _remember_precision(self) -> None:
         if self._plan is not None and self._plan.has_frozen_base:
             device = resolve_device(self._config.device)
             remember_precision(self._setup.run_folder, device.type, self._plan.base_dtype)
@@ -140,15 +149,24 @@ class TrainerBuilder:
         setup, others = self._setup, self._team.others
         if not others:
             kind = SubspaceTrainer if self.spec.one_byte else Trainer
-            return build_trainer(kind, setup, self._pretrained, self._plan, folder, self._set_activity)
+            return self._in_sound_form(kind, setup, folder)
         if resolve_device(self._config.device).type == "cpu":
             threads = max(1, (self._config.threads or torch.get_num_threads()) // self.ranks)
             setup = replace(setup, config=replace(self._config, threads=threads))
         # Rank 0 loads first, so that the others find its tokenized data in the cache.
-        trainer = build_trainer(
-            LeadingTrainer, setup, self._pretrained, self._plan, folder, self._set_activity
-        )
+        trainer = self._in_sound_form(LeadingTrainer, setup, folder)
         self._load_others(trainer, Load(setup, self._plan, folder))
+        return trainer
+
+    def _in_sound_form[T: Trainer](self, kind: type[T], setup: Prepare, folder: Path | None) -> T:
+        def build(plan: MemoryPlan | None, check: Callable[[Trainer], None] = lambda _: None) -> T:
+            return build_trainer(kind, setup, self._pretrained, plan, folder, self._set_activity, check)
+
+        if not (self._plan and self._pretrained and folder) or self.spec.is_from_scratch:
+            return build(self._plan)
+        check = FormCheck(self.spec, setup.config, self._pretrained, folder, setup.run_folder)
+        self._plan, trainer = check.build(self._plan, build, partial(self._plan_for, self._machine))
+        self._remember_precision()
         return trainer
 
     def _load_others(self, trainer: LeadingTrainer, load: Load) -> None:
@@ -177,6 +195,7 @@ def build_trainer[T: Trainer](
     plan: MemoryPlan | None,
     folder: Path | None,
     set_activity: Callable[[str], None] = lambda _: None,
+    check: Callable[[Trainer], None] = lambda _: None,
 ) -> T:
     """Load the model, whose weights are in ``folder`` if it has any, and the data. Raises GossamerError."""
     spec, config, peer = spec_from_bytes(setup.spec), setup.config, setup.peer
@@ -192,6 +211,7 @@ def build_trainer[T: Trainer](
         set_activity("loading the model")
         allow_graphs(task.model, config.fast_paths, config.memory_bytes_max)
         trainer = kind(spec, task, plan, run=run_id(spec), peer=peer)
+        check(trainer)
     work = workload_of(spec, pretrained.config if pretrained else None)
     may_compile = not (
         spec.one_byte or spec.privacy

@@ -8,6 +8,7 @@ from functools import partial
 from typing import Any
 
 import numpy as np
+import structlog
 import torch
 from numpy.typing import NDArray
 from torch import Tensor, nn
@@ -26,9 +27,16 @@ PLAIN_ROWS, ROWS_MULTIPLE, ROWS_MAX = 40, 8, 256
 MEMORY_SHARE = 0.75
 """The rest of the free memory is for the evaluations and merges between two passes."""
 LOGITS_COPIES = 8
+CHECKED_ROWS = 2
+MOVED_MAX, ROUNDED_MOVED_MAX = 0.01, 0.5
+"""The probability that a cache may move to other tokens, in fp32 and otherwise."""
 
 _CACHE_ARGUMENTS = ("cache", "past_key_values", "cache_params", "state")
 """The name under which models take and return their cache, then the earlier ones of attention, Mamba and RWKV."""
+
+_cache_verdicts: dict[tuple[object, ...], bool] = {}
+
+log = structlog.get_logger()
 
 
 def with_weights(model: nn.Module, weights: Mapping[str, Tensor]) -> nn.Module:
@@ -111,7 +119,9 @@ class Decoder:
         if start and self._graph:
             logits_BV = self._graph.next_logits(new_BT)
         else:
-            logits_BV, cache = self._forward(new_BT, cache)
+            logits_BV, cache = self._forward(new_BT, cache, start)
+            if start and not self._cache_agrees(logits_BV, tokens_BT):
+                return self.next_logits(tokens_BT)
         self._cache, self._cached_BT = cache, tokens_BT
         return logits_BV
 
@@ -141,13 +151,33 @@ class Decoder:
         rows = MEMORY_SHARE * free / (length * token_bytes + LOGITS_COPIES * logits_1V.nbytes)
         return max(ROWS_MULTIPLE, min(int(rows) // ROWS_MULTIPLE * ROWS_MULTIPLE, ROWS_MAX))
 
+    def _kind(self, rows: int) -> tuple[object, ...]:
+        return type(self.model), self.device, rows > 1
+
+    def _cache_agrees(self, logits_BV: Tensor, tokens_BT: Tokens) -> bool:
+        """Compare the first cached pass of one text, and that of a batch, with a plain pass."""
+        if (kind := self._kind(len(tokens_BT))) in _cache_verdicts or not logits_BV.isfinite().all():
+            return True
+        plain_BV, _ = self._forward(on_device(tokens_BT[-CHECKED_ROWS:].copy(), self.device), None)
+        distance = float((logits_BV[-CHECKED_ROWS:].softmax(1) - plain_BV.softmax(1)).abs().sum(1).max()) / 2
+        is_exact = all(each.dtype == torch.float32 for each in self.model.parameters())
+        _cache_verdicts[kind] = distance <= (MOVED_MAX if is_exact else ROUNDED_MOVED_MAX)
+        if not _cache_verdicts[kind]:
+            log.warning(
+                "this model's cache gives wrong results, so it writes without one, which is much slower",
+                why=f"the cache moves {distance:.0%} of the probability to other tokens",
+                fix="update transformers",
+            )
+        return _cache_verdicts[kind]
+
     def _take_cache(self, tokens_BT: Tokens) -> tuple[Any, int]:
         """Return the reusable cache and its length, and forget it, so an interrupted pass leaves none half written."""
         cache, self._cache = self._cache, None
         (rows, cached), length = self._cached_BT.shape, tokens_BT.shape[1]
         is_full = self._graph is not None and length > self._graph.capacity
         has_switched = (cached <= self._short_context) != (length <= self._short_context)
-        if cache is None or rows != len(tokens_BT) or is_full or has_switched:
+        is_wrong = not _cache_verdicts.get(self._kind(rows), True)
+        if cache is None or rows != len(tokens_BT) or is_full or has_switched or is_wrong:
             return None, 0
         common = min(cached, length - 1)
         differs_T = (self._cached_BT[:, :common] != tokens_BT[:, :common]).any(0)
@@ -161,11 +191,17 @@ class Decoder:
         return cache, shared
 
 
-def _forward(model: Any, arguments: Collection[str], tokens_BT: Tensor, cache: Any) -> tuple[Tensor, Any]:
+def _forward(
+    model: Any, arguments: Collection[str], tokens_BT: Tensor, cache: Any, start: int | None = None
+) -> tuple[Tensor, Any]:
+    """Some models count positions from 0 in every pass unless they are told the ``start``. A graph's cache has it."""
     if "input_ids" not in arguments:  # The built-in GPT.
         return model(tokens_BT)[:, -1].float(), None
     name = next((each for each in _CACHE_ARGUMENTS if each in arguments), "")
-    options = {"logits_to_keep": 1} if "logits_to_keep" in arguments else {}
+    options: dict[str, Any] = {"logits_to_keep": 1} if "logits_to_keep" in arguments else {}
+    if start and "position_ids" in arguments:
+        rows, length = tokens_BT.shape
+        options["position_ids"] = torch.arange(start, start + length, device=tokens_BT.device).repeat(rows, 1)
     output = model(
         input_ids=tokens_BT, use_cache=bool(name), **options, **({} if cache is None else {name: cache})
     )

@@ -24,8 +24,8 @@ QUESTIONS = 3
 SEQUENCES_SEARCHED = 64
 PROMPT_TOKENS_MAX = 1024
 BEGINNING_TOKENS = 16
-ANSWER_TOKENS_MAX = 48
-ANSWER_S_MAX = 5.0
+ANSWER_TOKENS_MAX = 160
+ANSWER_S_MAX = 30.0
 """An answer is cut off after this long, and no further question is asked once all of their time is used up."""
 CUT_OFF = " ..."
 _PLACEHOLDER = "PLACEHOLDER"
@@ -58,19 +58,21 @@ def answer_held_out(
     clock: Callable[[], float],
     asked: Sequence[str] = (),
 ) -> Iterator[Answered]:
-    """Yield greedy answers to the ``asked`` questions and to the first in ``sequences``. Raises GossamerError.
+    """Yield answers to the ``asked`` questions and to the first in ``sequences``. Raises GossamerError.
 
-    Plain texts are continued. That is sampled with a fixed seed, because greedy continuations repeat themselves.
+    Plain texts are continued. Only answers that the data has too are greedy. Other texts have a fixed seed.
     """
     examples = list(_examples(chat_format, list(_documents(sequences)), asked))
     end_s, decode = clock() + len(examples) * ANSWER_S_MAX, chat_format.tokenizer.decode
     for shown, prompt, expected, is_continuation in examples:
         if clock() >= end_s:
             return
-        sampling = replace(chat_format.sampling, temperature=0, max_new_tokens=ANSWER_TOKENS_MAX)
-        answer = Answer(
-            decoder, chat_format.tokenizer, prompt, sampling.varied() if is_continuation else sampling, seed=0
-        )
+        sampling = replace(chat_format.sampling, max_new_tokens=ANSWER_TOKENS_MAX)
+        if is_continuation:
+            sampling = sampling.varied()
+        elif expected:
+            sampling = replace(sampling, temperature=0)
+        answer = Answer(decoder, chat_format.tokenizer, prompt, sampling, seed=0)
         cut_off_s = clock() + ANSWER_S_MAX
         while answer.finish_reason is None and clock() < cut_off_s:
             answer.step()

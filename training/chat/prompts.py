@@ -9,7 +9,7 @@ from functools import partial
 from typing import NamedTuple
 
 from gossamer.common.errors import GossamerError
-from gossamer.training.chat.sampling import Sampling, base_settings
+from gossamer.training.chat.sampling import Sampling, generation_settings
 from gossamer.training.data.documents import ChatMessage, RefusedDocument
 from gossamer.training.models.description import positions_of, trained_context
 from gossamer.training.models.pretrained import Pretrained
@@ -73,7 +73,7 @@ class ChatFormat:
         may_continue = may_continue or bool(self._trained_context) or self.template.is_unlearned
         self.continues_text = may_continue and not self.knows_conversations
         """True for a model that has seen only text. Its prompt is the last message, as plain text."""
-        self.sampling = Sampling.of(base_settings(pretrained), self.tokenizer.get_vocab_size())
+        self.sampling = Sampling.of(generation_settings(pretrained), self.tokenizer.get_vocab_size())
         self.text_ends = self.sampling.ends.union(self._encoder.end_of_text())
         """The tokens that end a plain text."""
         self._positions = positions_of(pretrained)

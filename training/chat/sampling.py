@@ -21,6 +21,8 @@ _Few = Meta(min_length=1, max_length=1 << 12)
 
 FILTERS = dict.fromkeys(("top_p", "min_p", "top_h", "typical_p", "epsilon_cutoff", "eta_cutoff"), _Share)
 """With ``top_k``, these leave out unlikely tokens when sampling."""
+USUAL_SAMPLING = {"do_sample": True, "temperature": 0.8, "top_k": 40, "top_p": 0.95, "min_p": 0.05}
+"""For a config that does not say whether to sample. Greedy texts often loop, and these are llama.cpp's defaults."""
 _INHERITED_KEYS = ("bos_token_id", "eos_token_id", "pad_token_id")
 
 
@@ -79,14 +81,25 @@ class Sampling:
 
     def varied(self) -> Self:
         """Return usual settings in place of greedy ones, whose texts would all be alike."""
-        return self if self.temperature else replace(self, temperature=0.7, top_k=40, filters={"top_p": 0.9})
+        if self.temperature:
+            return self
+        usual = self.of(USUAL_SAMPLING, vocabulary=1)
+        return replace(self, temperature=usual.temperature, top_k=usual.top_k, filters=usual.filters)
 
     def tokens_max(self, prompt_length: int) -> int | None:
         return self.max_new_tokens or max(0, self.max_length - prompt_length) or None
 
 
-def base_settings(pretrained: Pretrained) -> dict[str, Any]:
-    """Return the base model's generation config. Without one, transformers takes the token ids from config.json."""
+def generation_settings(pretrained: Pretrained) -> dict[str, Any]:
+    """Return the generation config of chats and exports: the base model's, which samples unless it says otherwise."""
+    own = _base_settings(pretrained)
+    if own.get("do_sample") is not None:
+        return own
+    return own | {key: usual for key, usual in USUAL_SAMPLING.items() if own.get(key) is None}
+
+
+def _base_settings(pretrained: Pretrained) -> dict[str, Any]:
+    """Without a generation config, transformers takes the token ids from config.json."""
     if GENERATION_CONFIG in pretrained.extra_files:
         return dict(json.loads(pretrained.extra_files[GENERATION_CONFIG]))
     config = json.loads(pretrained.config)

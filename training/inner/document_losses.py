@@ -31,6 +31,7 @@ from gossamer.training.inner.language_task import HeldOutSource, LanguageTask
 from gossamer.training.inner.scoring.passages import BytePassages
 from gossamer.training.inner.scoring.scorer import Scores, TextScorer
 from gossamer.training.inner.tasks import Task
+from gossamer.training.models.adapters import lora
 from gossamer.training.models.forward.packed_inputs import PackedInputs
 from gossamer.training.models.streaming.loading import stream_of
 from gossamer.training.outer.averaging import weights_hash
@@ -40,6 +41,8 @@ REMEMBERED_MAX = 16
 MEASURING_REMEDY = "set measure = [] in config.toml; then resume from the last checkpoint: gossamer run"
 COMPARED_TOKENS = 8192
 """Two bases are compared on about this many, because every batch reads the whole original model from disk."""
+ROUNDING_IGNORED = 0.002
+"""For that reason, the rounded base stands in for the original if their losses differ by less."""
 
 log = structlog.get_logger()
 
@@ -135,8 +138,11 @@ class HeldOutScorer:
         return self._remembered(weights, bytes_max, measure)
 
     def with_scores(self, weights: Mapping[str, Tensor]) -> DocumentLosses:
-        """Like ``losses`` on all held-out data, with its bits per byte and the accuracy on the run's pairs."""
-        return self._remembered(weights, Scores, partial(self._add_scores, weights))
+        """Like ``losses`` on all held-out data, with its bits per byte and the accuracy on the run's pairs.
+
+        Untrained ``weights`` are measured on the original base model, and others on the one that their export gets.
+        """
+        return self._remembered(weights, Scores, partial(self._as_exported, weights))
 
     def score(self, weights: Mapping[str, Tensor], sample: Sample, context: int) -> Scores:
         """Score other data than the run's. Raises GossamerError."""
@@ -164,7 +170,8 @@ class HeldOutScorer:
     def chat_scores(self, check: ChatCheck, weights: Mapping[str, Tensor]) -> ChatScores:
         assert isinstance(self.task, LanguageTask)
         check.progress = self._show
-        former = map(self.task.as_batch, check.former_answers())
+        # A later run on conversations is meant to change the answers.
+        former = map(self.task.as_batch, check.former_answers() if self.task.measures_forgetting else ())
         losses, answers = self._score(weights, HeldOutSource(former)), check.answers(weights)
         outcomes, english = [outcome for outcome, _ in answers], len(check.questions)
         founders, language = len(check.taught.keys() & self.task.questions), check.language
@@ -177,9 +184,10 @@ class HeldOutScorer:
         if not (isinstance(task, LanguageTask) and task.checks_chat):
             return None
         with closing(ChatFormat(task.described, style=task.prompt_style)) as chat_format:
-            taught = chain(task.questions, messages_in(task.held_out_texts()))
+            texts = partial(chain, task.earlier_text)
+            taught = chain(task.questions, messages_in(texts(task.held_out_texts())))
             return ChatCheck(
-                chat_format, task.model, taught=taught, language=Language.of(task.held_out_texts())
+                chat_format, task.model, taught=taught, language=Language.of(texts(task.held_out_texts()))
             )
 
     def _text_scorer(self, context: int) -> TextScorer:
@@ -208,8 +216,21 @@ class HeldOutScorer:
         self._known = dict([*self._known.items(), (key, losses)][-REMEMBERED_MAX:])
         return losses
 
-    def _add_scores(self, weights: Mapping[str, Tensor]) -> DocumentLosses:
-        task, losses = self.task, self.losses(weights)
+    def _as_exported(self, weights: Mapping[str, Tensor]) -> DocumentLosses:
+        stream = stream_of(self.task.model)
+        if stream is None or not stream.reader.is_quantized or not self._needs_original(weights):
+            return self._add_scores(weights, self.losses(weights))
+        with stream.reader.as_exported(is_rounded=False):
+            measure = partial(self._measure, weights, None)
+            return self._add_scores(weights, self._runner.within_memory(measure, is_evaluation=True))
+
+    def _needs_original(self, weights: Mapping[str, Tensor]) -> bool:
+        bases = self.compare_bases(weights)
+        cost = bases.rounded - bases.original
+        return (abs(cost) if lora.change_nothing(weights) else cost) > ROUNDING_IGNORED
+
+    def _add_scores(self, weights: Mapping[str, Tensor], losses: DocumentLosses) -> DocumentLosses:
+        task = self.task
         if task.unit == "byte":
             bits = [each / math.log(2) for each in losses.sums]
             return replace(losses, scores=Scores(bits=bits, sizes=losses.counts, tokens=0, context=0))

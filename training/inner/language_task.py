@@ -107,11 +107,11 @@ class LanguageTask(TunedModel):
             (each.source, each.location, data)
             for each, data in zip(location.mixed, tokens.mixed_held_out, strict=True)
         ]
-        self._watched, self._measures_forgetting = watched, spec.measures_forgetting
+        self._watched, self.measures_forgetting = watched, spec.measures_forgetting
         self._held_out = tokens.held_out.held_out
         self._held_out_documents = tokens.held_out.held_out_documents
         self.passage_encoder = TokenPassages(encoder)
-        self.questions = spec.questions
+        self.questions, self.earlier_text = spec.questions, location.earlier_text
         self.pairs = stored_pairs(location.pairs)
         """The run's sentence pairs. Empty if it has none, or if this member could not obtain them."""
         self._tokenizer = encoder.tokenizer
@@ -120,7 +120,7 @@ class LanguageTask(TunedModel):
     @property
     def checks_chat(self) -> bool:
         """True if the result says whether the model still chats."""
-        return self._measures_forgetting and bool(self.spec.lora) and self.base_chats
+        return bool(self._watched) and bool(self.spec.lora) and self.base_chats
 
     def batch(self, number: int) -> Batch:
         return self.as_batch(self._batches.at(number))

@@ -24,6 +24,7 @@ from gossamer.training.inner.precision import HalfDtype
 from gossamer.training.inner.step_cost import step_cost
 from gossamer.training.inner.workload import Workload
 from gossamer.training.models.formats.table import (
+    FLOATS,
     FORMATS,
     SMALLEST,
     BaseDtype,
@@ -72,6 +73,8 @@ class Preferences:
     """True for a member of an existing run, which can do without training but cannot change the spec."""
     earlier_dtype: BaseDtype | None = None
     """The base model's dtype before a restart. It is kept, unless only it would have to be streamed from disk."""
+    costly: frozenset[BaseDtype] = frozenset()
+    """The forms that this model is known to lose much in. They are used only if no other fits."""
 
 
 def plan_memory(
@@ -95,6 +98,10 @@ def _first_that_fits(
     machine: DeviceCapabilities, workload: Workload, preferences: Preferences
 ) -> MemoryPlan | None:
     fitting = [each for each in _candidates(machine, workload, preferences) if _fits(machine, workload, each)]
+    if preferences.costly:
+        exact = _candidates(machine, workload, replace(preferences, allow_half=False))
+        fitting += [each for each in exact if each not in fitting and _fits(machine, workload, each)]
+        fitting = _least_costly(fitting, preferences.costly)
     if not fitting:
         return None
     if workload.is_harmed_by_4_bits:  # Streaming from RAM costs only some speed.
@@ -126,6 +133,15 @@ def _first_that_fits(
         return challenger
     margin = 1.0 if usual.is_quantized else SPEED_UP_MIN
     return challenger if margin * seconds(challenger) < seconds(usual) else usual
+
+
+def _least_costly(fitting: list[MemoryPlan], costly: frozenset[BaseDtype]) -> list[MemoryPlan]:
+    """Streaming from disk is too slow to count as an alternative. Among costly forms, the finest is best."""
+    usable = [each for each in fitting if each.stream_from != "disk"] or fitting
+    if cheap := [each for each in usable if costly.isdisjoint((each.form, each.autocast))]:
+        return cheap
+    finest = min(usable, key=lambda each: [*FLOATS, *FORMATS].index(each.form), default=None)
+    return [each for each in usable if finest and each.form == finest.form]
 
 
 def _candidates(

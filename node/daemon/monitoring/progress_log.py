@@ -25,7 +25,7 @@ from gossamer.training.spec.models import HuggingFaceSpec
 from gossamer.training.spec.run_spec import RunSpec
 
 MEMBERS_LISTED_MAX = 16
-EXAMPLE_CHARS_MAX = 110
+EXAMPLE_CHARS_MAX = 600
 
 log = structlog.get_logger()
 
@@ -55,6 +55,8 @@ def progress_text(status: NodeStatus) -> str:
             return "starting: giving the program the swarm's weights"
         case "starting":
             return "starting: loading the checkpoint, or measuring the held-out loss"
+        case "training" if status.measuring_so_far:
+            return f"{phase_text(status)}, {steps}"
         case "training" if status.privacy:
             spent = f"epsilon {epsilon_text(status.privacy.epsilon)}"
             return f"training, {steps}, {spent}, {remaining_text(status)}".removesuffix(", ")

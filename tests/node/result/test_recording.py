@@ -24,7 +24,7 @@ from gossamer.node.result.examples import read_examples
 from gossamer.node.result.storage import read_measurements
 from gossamer.node.status import PauseStatus
 from gossamer.training.chat.decoding import Decoder, with_weights
-from gossamer.training.chat.examples import CUT_OFF, _beginnings, answer_held_out
+from gossamer.training.chat.examples import ANSWER_S_MAX, CUT_OFF, _beginnings, answer_held_out
 from gossamer.training.chat.prompts import ChatFormat
 from gossamer.training.chat.sampling import Sampling
 from gossamer.training.data.documents import ChatMessage
@@ -143,7 +143,7 @@ def test_the_node_can_stop_one_measurement(adapted):
 
 
 def test_a_slow_model_gives_fewer_and_shorter_answers(adapted):
-    task, clock = adapted.task, itertools.count(step=4).__next__
+    task, clock = adapted.task, itertools.count(step=0.8 * ANSWER_S_MAX).__next__
     chat_format, decoder = ChatFormat(task.pretrained), Decoder(with_weights(task.model, {}))
     decoder.next_logits = Mock(wraps=decoder.next_logits)
     (only,) = answer_held_out(chat_format, decoder, task.held_out_sequences(), clock)
@@ -165,7 +165,7 @@ def test_continuations_are_sampled_reproducibly(tmp_path, monkeypatch):
     )
     (only,) = answer_held_out(chat_format, Decoder(model), [packed], lambda: 0)
     (again,) = answer_held_out(chat_format, Decoder(model), [packed], lambda: 0)
-    monkeypatch.setattr(Sampling, "varied", lambda self: self)
+    monkeypatch.setattr(Sampling, "varied", lambda self: Sampling(max_new_tokens=5))
     (greedy,) = answer_held_out(chat_format, Decoder(model), [packed], lambda: 0)
     chat_format.close()
     assert only == again != greedy

@@ -280,7 +280,7 @@ def test_a_model_that_always_thinks_is_replayed_and_checked_while_thinking(folde
     assert {each.partition("assistant\n")[2] for each in chats} == {"<think>A"}
     check = run.trainer.scorer._chat_check
     assert chat_format.tokenizer.decode(check._prompts[0].tokens).endswith("<think>")
-    assert check._tokens_max == THINKING_TOKENS_MAX
+    assert check._writer.tokens_max == THINKING_TOKENS_MAX
 
 
 def test_sharper_logits_do_not_lower_the_loss_on_former_answers(tmp_path):

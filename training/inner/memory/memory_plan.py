@@ -50,6 +50,11 @@ class MemoryPlan:
     def is_quantized(self) -> bool:
         return self.base_dtype in FORMATS
 
+    @property
+    def form(self) -> BaseDtype:
+        """The coarsest format in which the model is held or computed."""
+        return (self.autocast or "fp32") if self.base_dtype == "fp32" else self.base_dtype
+
     def checkpointed_layers(self, layers: int) -> int:
         """Return how many of the model's ``layers`` recompute their activations."""
         return layers - self.stored_layers if self.checkpoint_activations else 0

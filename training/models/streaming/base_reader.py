@@ -119,6 +119,10 @@ class BaseReader:
                 if packed.keys() >= set(source.keys) and self._quantized.keys().isdisjoint(source.names)
             }
 
+    @property
+    def is_quantized(self) -> bool:
+        return bool(self._quantized)
+
     @contextmanager
     def as_exported(self, *, is_rounded: bool) -> Iterator[None]:
         """Meanwhile, quantized layers multiply with their decoded weights, or read their original ones for every call.

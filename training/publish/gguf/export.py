@@ -14,7 +14,7 @@ from msgspec import UNSET
 from torch import Tensor
 
 from gossamer.common.system.files import write_text
-from gossamer.training.chat.sampling import Sampling, base_settings
+from gossamer.training.chat.sampling import Sampling, generation_settings
 from gossamer.training.data.documents import Conversation, RefusedDocument
 from gossamer.training.models import huggingface
 from gossamer.training.models.formats.table import BaseDtype
@@ -103,7 +103,7 @@ class _Conversion:
         self._computed = list(self._architecture.computed_parts())
         self._planned = [*self._computed, *self._architecture.planned_parts()]
         size = model.get_input_embeddings().num_embeddings
-        self._sampling = Sampling.of(base_settings(pretrained), size)
+        self._sampling = Sampling.of(generation_settings(pretrained), size)
         with closing(ModelEncoder(pretrained)) as encoder:
             encoder.ask_in(style)
             prompt = _typical_prompt(encoder) if chats else ""

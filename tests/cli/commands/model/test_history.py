@@ -9,9 +9,13 @@ import yaml
 from msgspec import UNSET, structs
 
 from gossamer.cli.exit_codes import ExitCode
-from gossamer.node.planning.history import with_history_of
+from gossamer.node.estimates.time_remaining import FORGETTING_BYTES, evidence_bytes
+from gossamer.node.home.folder import SPEC_FILE
+from gossamer.node.planning.history import with_earlier_tests, with_history_of
 from gossamer.node.runs.lineage import exported_history
 from gossamer.node.runs.taught_text import earlier_text, keep_taught_text
+from gossamer.node.shared_data.pinning_pairs import with_pairs
+from gossamer.training.data.loading.location import DataLocation
 from gossamer.training.models.pretrained import TOKENIZER_CONFIG, Pretrained
 from gossamer.training.publish.history import KEY, with_history
 from gossamer.training.publish.model_card import BaseModel, ModelCard, TrainingRecord, write_card
@@ -19,7 +23,7 @@ from gossamer.training.spec.card import NO_CARD, CardSpec
 from gossamer.training.spec.defaults import private_run
 from gossamer.training.spec.earlier import EarlierMember
 from gossamer.training.spec.models import HuggingFaceSpec, LoraSpec
-from gossamer.training.spec.run_spec import load_run_spec, run_id
+from gossamer.training.spec.run_spec import canonical_bytes, load_run_spec, run_id
 from tests.cli.commands.stored_runs import store_text_run
 from tests.cli.commands.stored_runs import stored_weights as stored_weights
 from tests.cli.commands.stored_runs import trainer as trainer
@@ -132,3 +136,16 @@ def test_sample_continues_a_text_from_disk_from_an_export_and_with_the_base(
 def test_sample_reads_a_built_in_model_from_disk(gossamer, stored_weights, trainer):
     expected = continuation(trainer.spec, trainer.task, trainer.layout.views(stored_weights), "Once", 9, 0.8)
     assert json.loads(gossamer("sample", "Once", "--count", "9", "--json").out)["text"] == expected
+
+
+def test_a_run_from_an_export_keeps_the_pairs_and_the_questions_that_this_home_has(home):
+    nowhere = DataLocation(None)
+    taught = with_pairs(TAUGHT, [("la casa", "el casa")], nowhere, home)
+    taught = structs.replace(taught, data=structs.replace(taught.data, questions=("¿Qué es?",)))
+    later = with_history_of(spec_with({}), exported(taught), NO_CARD)
+    assert with_earlier_tests(later, home, nowhere) == later
+    (folder := home.run_folder(run_id(taught))).mkdir(parents=True)
+    (folder / SPEC_FILE).write_bytes(canonical_bytes(taught))
+    later = with_earlier_tests(later, home, nowhere)
+    assert (later.pairs, later.questions) == (taught.pairs, taught.questions)
+    assert evidence_bytes(later) > evidence_bytes(spec_with({})) + 2 * FORGETTING_BYTES

@@ -7,6 +7,7 @@ import sys
 
 import pytest
 import structlog
+from msgspec import structs
 
 from gossamer.node.daemon.monitoring.activity import CLEAR_LINE, Activity, StatusLine
 from gossamer.node.daemon.monitoring.logs import set_up_logging
@@ -175,6 +176,11 @@ def test_examples_reach_a_terminal_as_text_and_never_a_log(
     summary_in("console").finished(status_of(0), examples, linger=True)
     shown = capsys.readouterr().err
     assert ("secret?" in shown) == is_terminal
-    assert not any(text in shown for text in ("\x1b[2J", "\nexport rm", "x" * 200))
+    assert not any(text in shown for text in ("\x1b[2J", "\nexport rm", "x" * 600))
     summary_in("auto", log_file=tmp_path / "log").finished(status_of(0), examples, linger=True)
     assert "secret" not in (tmp_path / "log").read_text()
+
+
+def test_a_node_says_that_it_measures_the_result_so_far():
+    status = structs.replace(status_of(5), phase="training", measuring_so_far=True)
+    assert progress_text(status).startswith("measuring the result so far, ")
