@@ -182,5 +182,5 @@ def test_examples_reach_a_terminal_as_text_and_never_a_log(
 
 
 def test_a_node_says_that_it_measures_the_result_so_far():
-    status = structs.replace(status_of(5), phase="training", measuring_so_far=True)
+    status = structs.replace(status_of(0), phase="training", measuring_so_far=True)
     assert progress_text(status).startswith("measuring the result so far, ")
