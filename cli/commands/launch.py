@@ -23,9 +23,10 @@ from gossamer.cli.commands.swarm_preview import confirm_joining
 from gossamer.cli.commands.welcome import welcome
 from gossamer.cli.common import CommandContext
 from gossamer.cli.exit_codes import ExitCode
-from gossamer.cli.inputs.confirmation import can_ask
+from gossamer.cli.inputs.confirmation import agrees, can_ask
 from gossamer.cli.inputs.invites import RUN_ID
 from gossamer.cli.inputs.public_network import no_members_error
+from gossamer.cli.inputs.published_name import published_name
 from gossamer.cli.inputs.run_ids import find_run, names_a_run
 from gossamer.cli.inputs.swarm_lists import FoundSwarm, find_swarm, read_swarm
 from gossamer.common.background import in_thread
@@ -39,6 +40,7 @@ from gossamer.node.planning.request import RunRequest
 from gossamer.node.runs.past_runs import past_run
 from gossamer.node.starting.base_model import StoppedEarly
 from gossamer.node.starting.bootstrap import split_bootstrap
+from gossamer.node.starting.gated import check_sharing
 from gossamer.node.starting.planner import Planner
 from gossamer.node.starting.preparing import prepare_start
 from gossamer.node.starting.privacy import accept_invite
@@ -130,6 +132,7 @@ def _run(
             options.store(target.earlier if isinstance(target, FromSpec) else target.run)
             with prepare_start(start, target, request, planner) as prepared:
                 options.store(prepared.start.run_id)  # That of a new run depends on its model.
+                check_sharing(prepared.start, agrees)
                 start_notices.print_prepared(common, prepared)
                 start_notices.print_access(common, prepared, request)
                 on_up = partial(_on_up, common, options, prints_invite=fine_tune is not None)
@@ -172,6 +175,13 @@ def _join(
         if not yes and _needs_consent(common, request, config, swarm):
             startup.note("waiting for an answer in its terminal")
             confirm_joining(common, config, swarm)
+        is_new_member = not (home.run_folder(swarm.run) / SPEC_FILE).exists()
+        if (
+            is_new_member
+            and not (yes or common.json)
+            and published_name(config.display_name) != config.display_name
+        ):
+            request = replace(request, settings={**request.settings, "display_name": ""})
 
         peer, is_new, _ = prepare_home(home)
         if swarm.invite and swarm.invite.credential:

@@ -75,7 +75,9 @@ _WAIT_FOR = _training(
     min=1,
     max=1024,
 )
-_DISPLAY_NAME = _network("--display-name", "Name to show to the other members.", metavar="NAME")
+_DISPLAY_NAME = _network(
+    "--display-name", "Name to show to the other members, and in the model card.", metavar="NAME"
+)
 _LINGER = _training(
     "--linger/--no-linger", "Keep running after the run has finished, to serve its result to other members."
 )

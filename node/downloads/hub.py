@@ -94,6 +94,19 @@ async def download_large(model: HubModel, files: Sequence[str]) -> None:
         await download(model, missing)
 
 
+def is_restricted(kind: str, name: str) -> bool | None:
+    """Return whether a ``model`` or a ``dataset`` is gated or private. Raises HubError.
+
+    If the hub does not answer, it may be so if the user is logged in, and otherwise that is unknown.
+    """
+    library = _library()
+    try:
+        info = library.HfApi().repo_info(name, repo_type=kind, timeout=CONNECT_S)
+    except Exception:  # From the library, its HTTP client or the OS.
+        return True if library.get_token() else None
+    return bool(info.gated or info.private)
+
+
 def cache_folder() -> Path:
     """Return the folder that downloads go to, which may not exist yet. Raises HubError."""
     return Path(_library().constants.HF_HUB_CACHE)

@@ -57,7 +57,9 @@ class NodeConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
     ] = msgspec.field(default_factory=lambda: platform.node()[:32])
     display_name: Annotated[
         str,
-        _about("Name that other members see next to this node's peer id. If empty, they see only the id."),
+        _about(
+            "Name that other members and the model card show next to this node's id. If empty, they show only the id."
+        ),
     ] = ""
     wait_for: Annotated[
         int,
@@ -311,6 +313,13 @@ class NodeConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
         _about(
             "Send newcomers the data of a run from before version 0.7.0. Such a run shares whole files, with their"
             " ignored columns and any secrets, so this is its founder's decision."
+        ),
+    ] = False
+    share_gated: Annotated[
+        bool,
+        _about(
+            "Start a run that anyone can join without asking, even if its model or its data is gated or private on"
+            " the Hub. Members pass them on to each other."
         ),
     ] = False
     base_path: Annotated[

@@ -39,6 +39,7 @@ from gossamer.node.trainer.device_team import DeviceTeam
 from gossamer.node.trainer.form_check import FormCheck
 from gossamer.node.trainer.other_ranks import Load, Loaded, raise_failure
 from gossamer.node.trainer.protocol import Prepare
+from gossamer.node.trainer.replayed_start import replayed_start
 from gossamer.node.trainer.resumed_plan import plan_resuming
 from gossamer.training.chat.graph import allow_graphs
 from gossamer.training.data.files.remote import with_retries
@@ -226,7 +227,10 @@ def build_trainer[T: Trainer](
         compile_model(trainer, config)
     if spec.replay_share:
         assert isinstance(task, LanguageTask)
-        trainer.replay = Replay(spec, task, setup.run_folder / REPLAY_FOLDER, run_id(spec) + peer.encode())
+        start = replayed_start(spec, trainer.layout, setup.run_folder)
+        trainer.replay = Replay(
+            spec, task, setup.run_folder / REPLAY_FOLDER, run_id(spec) + peer.encode(), start=start
+        )
     if isinstance(task, LanguageTask):
         keep_taught_text(setup.home, spec, task.held_out_texts)
     inherit_optimizer(trainer, setup.run_folder)

@@ -9,7 +9,7 @@ from pathlib import Path
 from gossamer.training.models.tuning.tuned_model import TunedModel
 from gossamer.training.replay.budget import tokens_per_step, writing_time
 from gossamer.training.replay.pool import Pool
-from gossamer.training.replay.writer import Writer
+from gossamer.training.replay.writer import Start, Writer
 from gossamer.training.spec.run_spec import RunSpec
 from gossamer.training.tokens.dataset import PackedSequences
 
@@ -24,10 +24,11 @@ class Replay:
         folder: Path,
         seed: bytes,
         clock: Callable[[], float] = time.perf_counter,
+        start: Start | None = None,
     ) -> None:
         self._tokens_per_step = tokens_per_step(spec)
         self.pool = Pool(folder)
-        self._writer = Writer(tuned, self.pool, math.ceil(self._tokens_per_step), seed, clock)
+        self._writer = Writer(tuned, self.pool, math.ceil(self._tokens_per_step), seed, clock, start)
         self._seed = seed
         self._clock = clock
         self._passes: Iterator[None] | None = None

@@ -1,10 +1,17 @@
 """Whether a run fits is decided from a model's config, which a stranger supplies."""
 
+import contextlib
 import json
+import sys
+import time
+from subprocess import PIPE
 
+import msgspec
+import psutil
 import pytest
 import trio
 
+from gossamer.common.processes import module_command
 from gossamer.node.base import fit_check
 from gossamer.node.base.base import spec_based_on
 from gossamer.node.base.fit_check import check_fit
@@ -12,6 +19,7 @@ from gossamer.node.home.config import NodeConfig
 from gossamer.training.models.pretrained import Pretrained
 from gossamer.training.spec import defaults
 from gossamer.training.spec.models import HuggingFaceSpec, LoraSpec
+from gossamer.training.spec.run_spec import canonical_bytes
 from tests.training.tiny_models import save_model
 
 CPU = NodeConfig(device="cpu")
@@ -45,3 +53,22 @@ def test_a_check_that_crashes_or_hangs_gives_no_verdict(model, monkeypatch):
         )
         monkeypatch.setattr(fit_check, "CHECK_S_MAX", 0.2)
         assert check_fit(*model, CPU).fits is None
+
+
+@pytest.mark.system
+@pytest.mark.skipif(sys.platform == "darwin", reason="macOS cannot limit a process's memory")
+def test_a_config_cannot_exhaust_the_memory(model):
+    """GPT-Neo's config repeats a list as often as it is told."""
+    fields = {"model_type": "gpt_neo", "architectures": ["GPTNeoForCausalLM"]}
+    fields["attention_types"] = [[["global"] * 1000, 10**6]]
+    question = fit_check._Question(canonical_bytes(model[0]), json.dumps(fields), {"device": "cpu"})
+    with psutil.Popen(module_command(fit_check.MODULE), stdin=PIPE, stdout=PIPE) as process:
+        process.stdin.write(msgspec.json.encode(question))
+        process.stdin.close()
+        while process.poll() is None:
+            with contextlib.suppress(psutil.NoSuchProcess):
+                if (used := process.memory_info().rss) > 1.5 * fit_check.MEMORY_BYTES:
+                    process.kill()
+                    pytest.fail(f"the check has taken {used:,} bytes")
+            time.sleep(0.05)
+        assert b'"fits":true' not in process.stdout.read()

@@ -14,6 +14,8 @@ import torch
 from msgspec import UNSET
 from msgspec.structs import replace
 
+from gossamer.gossip.blobs.manifests import Blob, path_of
+from gossamer.node.trainer.replayed_start import replayed_start
 from gossamer.training.chat.chat_check import QUESTIONS, THINKING_TOKENS_MAX, ChatCheck
 from gossamer.training.chat.decoding import Decoder, without_adapters
 from gossamer.training.chat.prompts import ChatFormat
@@ -27,6 +29,7 @@ from gossamer.training.replay.replay import Replay
 from gossamer.training.replay.scripts import Chats
 from gossamer.training.replay.targets import LIKELIEST, likeliest, summed_divergence
 from gossamer.training.replay.topics import QUESTION_OPENINGS
+from gossamer.training.replay.writer import Writer
 from gossamer.training.spec.token_rows import pack_rows
 from tests.devices.runs import relative_error
 from tests.node.result.tuned_runs import save_base
@@ -328,3 +331,27 @@ def test_answers_end_only_with_the_end_of_a_turn(tmp_path):
 
 def test_no_question_of_the_check_begins_like_a_replayed_one():
     assert not [each for each in QUESTIONS if each.startswith(QUESTION_OPENINGS)]
+
+
+def test_a_run_from_adapters_replays_the_model_with_them(folder):
+    run = Run(folder)
+    trainer, flat = run.trainer, run.trainer.read().clone()
+    flat += 0.2 * torch.randn(flat.shape, generator=torch.Generator().manual_seed(0))
+    data = flat.numpy().tobytes()
+    ref = Blob.of(data).ref
+    (file := folder / path_of(ref)).parent.mkdir()
+    file.write_bytes(data)
+    continued = replace(run.spec, start=ref.root.hex())
+    assert replayed_start(continued, trainer.layout, folder) is None
+    tuned = replace(continued, model=replace(run.spec.model, lora=replace(run.spec.lora, from_adapter=True)))
+    start = replayed_start(tuned, trainer.layout, folder)
+    list(Writer(trainer.task, pool := Pool(folder / "pool"), 8, b"a", lambda: 0.0, start).passes(1.0))
+    inputs, targets = trainer.task.as_batch(pool.sample(random.Random(0)))
+
+    def divergence():
+        with torch.no_grad():
+            return float(summed_divergence(trainer.task.model(inputs), targets))
+
+    from_base = divergence()
+    trainer.write(flat)
+    assert abs(divergence()) < 0.01 * from_base

@@ -62,6 +62,11 @@ class TunedModel:
         return has_learned_template(self.pretrained, self.folder)
 
     @cached_property
+    def start_chats(self) -> bool:
+        """True if the model can chat with the run's initial adapters."""
+        return self._chats(has_conversations=False)
+
+    @cached_property
     def chats(self) -> bool:
         """True if the model has learned a chat template, in this run or before. This may read the base's weights."""
         return self._chats()

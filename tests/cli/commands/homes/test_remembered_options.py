@@ -139,7 +139,8 @@ def test_a_refused_join_leaves_no_options(gossamer, home, monkeypatch):
         raise PeerUnreachable("nobody answers")
 
     monkeypatch.setattr(launch, "serve", refuse)
-    gossamer("join", Invite(run=bytes(32), addresses=(ENTRY,)).format(), "--epsilon", "1")
+    done = gossamer("join", Invite(run=b"r" * 32, addresses=(ENTRY,)).format(), "--epsilon", "1")
+    assert done.code == 0, done.err
     assert not home.run_folder(bytes(32)).exists()
 
 
@@ -246,3 +247,13 @@ def test_another_run_says_which_options_it_drops(gossamer, starts, monkeypatch, 
     )
     assert starts[-1].config.hours == "always"
     assert "not kept" not in gossamer("run").err
+
+
+@pytest.mark.parametrize(("answer", "name"), [(True, "Bo"), (False, "")])
+def test_a_name_that_may_not_be_published_is_not_used(gossamer, home, monkeypatch, answer, name):
+    monkeypatch.setattr("gossamer.cli.commands.launch.serve", (starts := []).append)
+    monkeypatch.setattr("gossamer.cli.inputs.published_name._is_attended", lambda: True)
+    monkeypatch.setattr("gossamer.cli.inputs.published_name.confirm", lambda _: answer)
+    done = gossamer("join", Invite(run=b"r" * 32, addresses=(ENTRY,)).format(), "--display-name", "Bo")
+    assert done.code == 0, done.err
+    assert starts[0].config.display_name == name
