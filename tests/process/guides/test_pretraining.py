@@ -129,7 +129,9 @@ def tokenizer(result):
 
 @pytest.fixture(scope="module")
 def greedy(model, tokenizer):
-    return model.generate(**tokenizer(PROMPT, return_tensors="pt"), max_new_tokens=20)[0].tolist()
+    return model.generate(**tokenizer(PROMPT, return_tensors="pt"), max_new_tokens=20, do_sample=False)[
+        0
+    ].tolist()
 
 
 def run(*command):
