@@ -22,6 +22,8 @@ from setuptools import build_meta
 from setuptools.build_meta import *  # noqa: F403 - the other hooks are its own
 
 Settings = Mapping[str, Any] | None
+CONSTRAINTS = Path(__file__).parents[1] / "constraints.txt"
+"""A wheel carries them for the install script."""
 
 
 def get_requires_for_build_wheel(config_settings: Settings = None) -> list[str]:
@@ -69,7 +71,7 @@ def complete_wheel(pure: Path, folder: Path, libraries: Sequence[Path], platform
     (info,) = (name.removesuffix("/RECORD") for name in files if name.endswith(".dist-info/RECORD"))
     del files[f"{info}/RECORD"]
     added = {f"gossamer/training/{library.name}": library.read_bytes() for library in libraries}
-    files = added | files
+    files = added | files | {f"{info}/constraints.txt": CONSTRAINTS.read_bytes()}
     if libraries:
         description = files[f"{info}/WHEEL"].replace(b"Purelib: true", b"Purelib: false")
         files[f"{info}/WHEEL"] = description.replace(b"py3-none-any", f"py3-none-{platform}".encode())

@@ -26,7 +26,7 @@ def copy_checkout(copy: Path) -> Path:
         shutil.copytree(ROOT / folder, copy / folder, ignore=shutil.ignore_patterns(*skipped))
     for name in links:
         (copy / "gossamer" / name).write_text(f"../{name}")
-    for name in ("pyproject.toml", "MANIFEST.in", "README.md", "LICENSE"):
+    for name in ("pyproject.toml", "MANIFEST.in", "constraints.txt", "README.md", "LICENSE"):
         shutil.copy(ROOT / name, copy)
     return copy
 

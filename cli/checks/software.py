@@ -1,6 +1,5 @@
 """Checks of the installation: the Python version, the dependencies, the package location and the kernels."""
 
-import ctypes
 import platform
 import sys
 from collections.abc import Iterator, Sequence
@@ -14,23 +13,20 @@ from packaging.utils import canonicalize_name
 import gossamer
 from gossamer.cli.checks.finding import CheckContext, Finding
 from gossamer.common.system import shell
+from gossamer.installer import machine
 from gossamer.p2p.libp2p import unused_packages
 from gossamer.training import kernel_answers
 from gossamer.training.kernel_library import KernelsUnavailable
 
 DISTRIBUTION = "gossamer"
 _WHY_PACKAGES = "with other versions a node may fail in the middle of a run, or use an incompatible protocol"
-VISUAL_CPP_LIBRARIES = ("vcruntime140.dll", "vcruntime140_1.dll", "msvcp140.dll")
 
 
 def check_visual_cpp(_: CheckContext) -> Sequence[Finding]:
     """On Windows, check for the libraries that torch needs and no wheel supplies."""
-    for name in VISUAL_CPP_LIBRARIES:
-        try:
-            ctypes.CDLL(name)
-        except OSError:
-            why, fix = "PyTorch needs the Visual C++ runtime", "winget install Microsoft.VCRedist.2015+.x64"
-            return [Finding(check="runtime", level="fail", found=f"{name} is missing", why=why, fix=fix)]
+    if problem := machine.runtime_problem():
+        why = "PyTorch cannot start without it"
+        return [Finding(check="runtime", level="fail", found=problem, why=why, fix=machine.RUNTIME_FIX)]
     return [Finding(check="runtime", level="ok", found="the Visual C++ runtime is installed")]
 
 

@@ -2,6 +2,7 @@
 
 import shlex
 import time
+from collections.abc import Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
 
@@ -13,6 +14,7 @@ from gossamer.cli.common import CommandContext, path_option
 from gossamer.cli.custom_runs import custom_spec
 from gossamer.cli.inputs.durations import parse_duration_s
 from gossamer.cli.inputs.run_ids import RunningRun, check_is_current
+from gossamer.cli.views.model_text import model_text
 from gossamer.common.errors import GossamerError
 
 if TYPE_CHECKING:
@@ -20,6 +22,7 @@ if TYPE_CHECKING:
     from gossamer.training.spec.run_spec import RunSpec
 
 EXPIRES_DEFAULT = "7d"
+ABOUT_CHARACTERS_MAX = 2000
 POLL_S, POLLS_MAX = 0.5, 60
 """Polling of a freshly started node that is still querying its router or looking for relays."""
 POLLS_PER_MESSAGE = 8
@@ -60,6 +63,15 @@ def invite(
             help="The repository or wheel from which those files install. Defaults to where you got this version.",
         ),
     ] = None,
+    purpose: Annotated[
+        str,
+        typer.Option(
+            "--purpose", metavar="TEXT", help="What the run is for, shown to volunteers in your words."
+        ),
+    ] = "",
+    contact: Annotated[
+        str, typer.Option("--contact", metavar="TEXT", help="How volunteers can reach you, in your words.")
+    ] = "",
     run: RunningRun = None,
 ) -> None:
     """Print an invite that lets another machine join this swarm.
@@ -71,12 +83,16 @@ def invite(
     from gossamer.node.runs.past_runs import past_run
 
     check_is_current(common.home, run)
-    if source and not files:
-        raise typer.BadParameter("--source is only for the volunteers' files: add --files FOLDER")
+    if (source or purpose or contact) and not files:
+        raise typer.BadParameter("--source, --purpose and --contact need --files FOLDER")
+    if len(purpose + contact) > ABOUT_CHARACTERS_MAX:
+        raise typer.BadParameter(
+            f"--purpose and --contact have over {ABOUT_CHARACTERS_MAX:,} characters: shorten them"
+        )
     expires_s = None if expires == "never" else parse_duration_s(expires)
     answer = _poll_invite(common, MakeInvite(peers=peers, expires_s=expires_s, address=address))
     if files:
-        answer["files"] = _write_files(common, files, source, answer)
+        answer["files"] = _write_files(common, files, source, answer, (purpose, contact))
     common.print(answer, escape(answer["invite"]))
     past = past_run(common.home, common.home.remembered_run())
     is_custom = custom_spec(common.home) is not None
@@ -85,7 +101,7 @@ def invite(
         common.hint("secret   anyone who reads it can join, for as long as it is valid")
     if files:
         common.hint(f"wrote    {', '.join(answer['files'])}")
-        common.hint("next     send each volunteer the page, and the file for their system")
+        common.hint("next     share a link to that folder, because mail services refuse the file for Windows")
     elif is_custom:
         channel = " over a private channel" if answer["secret"] else ""
         common.hint(
@@ -116,12 +132,13 @@ def explain_invite(
 
 
 def _write_files(
-    common: CommandContext, folder: Path, source: str | None, answer: dict[str, Any]
+    common: CommandContext, folder: Path, source: str | None, answer: dict[str, Any], about: Sequence[str]
 ) -> list[str]:
     """Return the paths. Raises GossamerError."""
     from gossamer.installer.sources import own_source, source_for_others
     from gossamer.installer.volunteer_files import Invitation
     from gossamer.node.runs.past_runs import past_run
+    from gossamer.node.status import NodeStatus
     from gossamer.node.version import VERSION
     from gossamer.p2p.identity.invite import utc_text
     from gossamer.training.spec.sections import StdlibDataSpec
@@ -133,6 +150,7 @@ def _write_files(
             why="each member must bring its own data or program",
             fix=["send the invite itself: gossamer invite", "or start a run with --share-data"],
         )
+    name = common.request("status", result_type=NodeStatus).display_name
     invitation = Invitation(
         name=past.spec.name,
         invite=answer["invite"],
@@ -141,6 +159,7 @@ def _write_files(
         expires=answer["expires_unix_s"] and utc_text(answer["expires_unix_s"]),
         source=source_for_others(own_source(), source, VERSION),
         release=VERSION,
+        about=[model_text(line) for line in (name and f"{name} invites you.", *about) if line],
     )
     return [str(file) for file in invitation.write(folder)]
 

@@ -26,6 +26,7 @@ from gossamer.cli.service.home import (
     ServiceError,
     check_startable,
     command_line,
+    device_environment,
     hub_environment,
     program_path,
     remembered_settings,
@@ -126,6 +127,7 @@ def install(
         has_nvidia_driver=NVIDIA_MODPROBE.exists(),
     )
     unit = _as_system_unit(common, unit) if system else _as_user_unit(common, unit)
+    unit = replace(unit, environment={**unit.environment, **device_environment()})
     if bootstrap_only:
         unit = replace(unit, command=[*unit.command, BOOTSTRAP_ONLY])
     home = Home.at(unit.home) if "--home" in unit.command else Home.locate(None, os.environ)

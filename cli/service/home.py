@@ -2,6 +2,7 @@
 
 import contextlib
 import os
+import re
 import sys
 from pathlib import Path
 
@@ -17,6 +18,10 @@ from gossamer.training.spec.sections import StdlibDataSpec
 
 HIDDEN = (Path("/home"), Path("/root"), Path("/run/user"), Path("/tmp"), Path("/var/tmp"))  # noqa: S108 - not written to
 """Folders that a system service with a dynamic user cannot see."""
+_DEVICE_VARIABLE = re.compile(
+    r"(CUDA|HIP|ROCR)_VISIBLE_DEVICES|CUDA_DEVICE_ORDER|GPU_DEVICE_ORDINAL|HSA_\w+|PYTORCH_(?!VERSION)\w+|LD_LIBRARY_PATH"
+    r"|(OMP|MKL)_NUM_THREADS|GOSSAMER_(DEVICE|THREADS|TRAIN|COMPILE|BASE_PRECISION|\w*MEMORY\w*|RAM_\w+|PAUSE_\w+)"
+)
 
 
 class ServiceError(GossamerError):
@@ -103,7 +108,12 @@ def remembered_settings(home: Home) -> list[str]:
     lines = []
     if options := read_options(home, home.remembered_run()).as_flags():
         lines.append(f"options   as at the run's last start: {options}")
-    if ignored := sorted(key for key in os.environ if key.startswith("GOSSAMER_") and key != "GOSSAMER_HOME"):
+    if carried := device_environment():
+        lines.append(
+            f"device    as in this terminal: {shell.join([f'{k}={v}' for k, v in sorted(carried.items())])}"
+        )
+    settings = {key for key in os.environ if key.startswith("GOSSAMER_")}
+    if ignored := sorted(settings - {"GOSSAMER_HOME", *carried}):
         lines.append(f"note      not in the unit: {', '.join(ignored)}; write them to {home.config_file}")
     return lines
 
@@ -142,6 +152,11 @@ def hub_environment() -> dict[str, str]:
     """Return the variables that locate the Hub and its cache. The token is secret, so it is left out."""
     names = ("HF_HOME", "HF_HUB_CACHE", "HF_TOKEN_PATH", "HF_ENDPOINT", "XDG_CACHE_HOME")
     return {name: os.environ[name] for name in names if os.environ.get(name)}
+
+
+def device_environment() -> dict[str, str]:
+    """Return the variables that decide which device a node uses, and how. An empty one may hide all cards."""
+    return {name: value for name, value in os.environ.items() if _DEVICE_VARIABLE.fullmatch(name)}
 
 
 def token_advice() -> list[str]:

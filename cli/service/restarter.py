@@ -1,4 +1,7 @@
-"""Runs a ``gossamer`` command again whenever it fails or hands over, as systemd does for a unit."""
+"""Runs a ``gossamer`` command again whenever it fails or hands over, as systemd does for a unit.
+
+A shortcut has no environment, so words such as NAME=VALUE may precede the command.
+"""
 
 import signal
 import subprocess
@@ -6,6 +9,7 @@ import sys
 import threading
 import time
 from collections.abc import Callable
+from itertools import takewhile
 
 from gossamer.cli.exit_codes import ExitCode
 from gossamer.cli.service.running import RESTARTER_VARIABLE, lasting_command
@@ -33,8 +37,11 @@ def keep_running(run: Callable[[], int], wait: Callable[[float], bool]) -> int:
 def main() -> int:
     interrupted = threading.Event()
     signal.signal(signal.SIGINT, lambda *_: interrupted.set())  # The node receives Ctrl-C too.
-    command = [*lasting_command(), *sys.argv[1:]]
-    environment = module_environment() | {RESTARTER_VARIABLE: "1"}
+    variables = list(takewhile(lambda word: "=" in word, sys.argv[1:]))
+    command = [*lasting_command(), *sys.argv[1 + len(variables) :]]
+    environment = (
+        module_environment() | dict(each.split("=", 1) for each in variables) | {RESTARTER_VARIABLE: "1"}
+    )
 
     def wait(seconds: float) -> bool:
         # On Windows, a signal handler cannot run during a wait.

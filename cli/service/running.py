@@ -1,7 +1,9 @@
 """The node that runs in a home, and the commands with which a service starts one."""
 
+import sys
 import time
 from collections.abc import Mapping
+from pathlib import Path
 
 from gossamer.cli.common import CommandContext
 from gossamer.cli.service.home import ServiceError
@@ -19,8 +21,16 @@ _MODULES = {COMMAND: "gossamer", RESTARTER: "gossamer.cli.service.restarter"}
 
 def lasting_command(name: str = COMMAND) -> list[str]:
     """Return a command that starts whichever version is installed at that time."""
-    installation = Installation.of_this_program()
-    return [str(installation.command(name))] if installation else module_command(_MODULES[name])
+    if (installation := Installation.of_this_program()) is None:
+        return module_command(_MODULES[name])
+    if sys.platform == "win32":  # The environment's own Python is removed two updates later.
+        return [
+            str(Path(sys.base_prefix, "python.exe")),
+            "-I",
+            str(installation.root / "start.py"),
+            _MODULES[name],
+        ]
+    return [str(installation.command(name))]
 
 
 def is_service(environment: Mapping[str, str]) -> bool:

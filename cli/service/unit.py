@@ -110,7 +110,7 @@ class Unit:
             "Type=notify",
             *(f"Environment={_quoted(f'{key}={value}')}" for key, value in sorted(self.environment.items())),
             *(self._load_nvidia_driver() if self.has_nvidia_driver and not self.bootstrap_only else []),
-            f"ExecStart={' '.join(_quoted(word).replace('$', '$$') for word in self.command)}",
+            f"ExecStart={' '.join(_quoted(word).replace('$', '$$') for word in _startable(self.command))}",
             "# Reopen the log file.",
             "ExecReload=/bin/kill -HUP $MAINPID",
             "# The node extends this for as long as its start makes progress.",
@@ -157,6 +157,13 @@ class Unit:
                 "ProtectHome=read-only",
             ]
         return [*identity, *SYSTEM_HARDENING]
+
+
+def _startable(command: Sequence[str]) -> Sequence[str]:
+    """systemd refuses these characters in the path of a program, even if it is quoted, but not in an argument."""
+    return (
+        ["/bin/sh", "-c", 'exec "$0" "$@"', *command] if re.search(r"""['"\\$*?[]""", command[0]) else command
+    )
 
 
 def _quoted(word: str) -> str:

@@ -12,7 +12,7 @@ from rich.markup import escape
 
 from gossamer.cli.commands.control import hand_over_node
 from gossamer.cli.common import CommandContext
-from gossamer.cli.service.running import await_node, is_service, node_in
+from gossamer.cli.service.running import await_node, is_service, lasting_command, node_in
 from gossamer.cli.service.unit import BOOTSTRAP_ONLY
 from gossamer.common.errors import GossamerError
 from gossamer.installer import scripts
@@ -28,7 +28,8 @@ def update(
         typer.Option(
             "--to",
             metavar="VERSION",
-            help="A release such as 0.8.0, a tag, a branch, a commit or a wheel. Defaults to the newest commit.",
+            help="A release such as 0.8.0, a tag, a branch, a commit or a wheel. Defaults to the newest commit,"
+            " unless that is older than this one.",
             show_default=False,
         ),
     ] = "",
@@ -48,7 +49,7 @@ def update(
             fix=["update it as you installed it", "then restart the node: gossamer stop --hand-over"],
         )
     before = installation.current()
-    _install(installation, at_version(own_source(), to, VERSION))
+    _install(installation, at_version(own_source(), to, VERSION), may_go_back=bool(to))
     current = installation.current()
     assert current is not None
     source, status = Source.read(current), node_in(common.home)
@@ -63,14 +64,16 @@ def update(
         _restart(common, installation, status)
 
 
-def _install(installation: Installation, source: Source) -> None:
+def _install(installation: Installation, source: Source, *, may_go_back: bool) -> None:
     """Run this version's install script for ``source``. Raises GossamerError."""
     is_windows = sys.platform == "win32"
     shell = ["powershell", "-NoProfile", "-ExecutionPolicy", "Bypass", "-File"] if is_windows else ["sh"]
     parent = {"LOCALAPPDATA" if is_windows else "XDG_DATA_HOME": str(installation.root.parent)}
     with TemporaryDirectory() as folder:
         script = Path(folder, "update.ps1" if is_windows else "update.sh")
-        script.write_text(scripts.installing(scripts.SYSTEMS[sys.platform], source), "utf-8")
+        script.write_text(
+            scripts.installing(scripts.SYSTEMS[sys.platform], source, may_go_back=may_go_back), "utf-8"
+        )
         code = subprocess.call([*shell, str(script)], env=os.environ | parent, stdout=sys.stderr)  # noqa: S603
     if code:
         raise GossamerError(
@@ -107,7 +110,7 @@ def _restart(common: CommandContext, installation: Installation, status: NodeSta
     if is_service(environment):
         common.hint(f"resumed   the service runs version {await_node(common).version}")
         return
-    command = [str(installation.command()), "run"]
+    command = [*lasting_command(), "run"]
     command += [] if common.home_path is None else ["--home", str(common.home_path.absolute())]
     command += [BOOTSTRAP_ONLY] if status.phase == Phase.RENDEZVOUS else []
     common.hint("resuming  in this terminal; Ctrl-C stops the node")

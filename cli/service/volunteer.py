@@ -14,9 +14,12 @@ from gossamer.cli.common import CommandContext
 from gossamer.cli.inputs.invites import read_invite
 from gossamer.cli.service import commands as service
 from gossamer.cli.service.running import POLL_S, await_node, node_in
+from gossamer.cli.views.model_text import model_text
 from gossamer.common.errors import GossamerError
 from gossamer.common.processes import module_command, module_environment
 from gossamer.gossip.presence.names import check_display_name
+from gossamer.installer.scripts import about_in
+from gossamer.node.home.config import NodeConfig
 from gossamer.node.home.config_file import load_config
 from gossamer.node.status import NodeStatus, Phase
 
@@ -46,8 +49,10 @@ def volunteer(
     from gossamer.cli.commands.swarm_preview import confirm_joining
     from gossamer.cli.inputs.swarm_lists import FoundSwarm
 
-    parsed = _read(common, invite)
+    parsed, about = _read(common, invite)
     config = load_config(common.home.config_file, os.environ).config
+    _show_device_problems(common, config)
+    sys.stderr.write("".join(f"\n{model_text(line)}\n" for line in about) + "\n")
     name = _ask_for_name(config.display_name)
     has_service = service.is_available()
     if has_service:
@@ -72,7 +77,8 @@ def volunteer(
     raise typer.Exit(joining.returncode)
 
 
-def _read(common: CommandContext, text: str) -> Invite:
+def _read(common: CommandContext, text: str) -> tuple[Invite, list[str]]:
+    """Also return what a volunteer's file says about the run."""
     from gossamer.p2p.identity.invite import TEXT_CHARS_MAX
 
     if os.path.isfile(text):
@@ -80,7 +86,24 @@ def _read(common: CommandContext, text: str) -> Invite:
             text = file.read(TEXT_CHARS_MAX)
     if (invite := read_invite(common, text)[0]) is None:
         raise typer.BadParameter("this is a run id and not an invite; use: gossamer join RUN_ID")
-    return invite
+    return invite, about_in(text)
+
+
+def _show_device_problems(common: CommandContext, config: NodeConfig) -> None:
+    """Of the doctor's checks, only this one is neither the installer's nor part of joining."""
+    import trio
+
+    from gossamer.cli.checks.accelerator import check_accelerator
+    from gossamer.cli.checks.finding import CheckContext, run_checks
+
+    context = CheckContext(
+        home=common.home, config=config, environ=os.environ, run=None, bootstrap=(), now_unix_s=0
+    )
+    with common.activity("testing this machine"):
+        findings = trio.run(run_checks, context, {"accelerator": check_accelerator})
+    for each in findings:
+        if each.level != "ok":
+            common.warn(f"warning   {each.found}\nwhy       {each.why}\nfix       {each.fix}")
 
 
 def _ask_for_name(default: str) -> str:

@@ -8,7 +8,7 @@ from rich.table import Table
 from rich.text import Text
 
 from gossamer.cli.views.status import plain_table
-from gossamer.common.formatting import format_bytes, pluralize, rough_duration
+from gossamer.common.formatting import format_bytes, rough_duration
 from gossamer.node.description.texts import one_line, short
 from gossamer.node.estimates.member_needs import resources_text, traffic_limit_text
 from gossamer.node.home.config import NodeConfig
@@ -165,7 +165,7 @@ def _progress_text(preview: SwarmPreview) -> str:
     if preview.state == "finished":
         return "finished: a newcomer receives the model, but contributes nothing"
     if preview.state == "waiting":
-        return f"waiting for more members before it takes {pluralize(preview.steps_total, 'step')}"
+        return "waiting for more members; how many hours it takes is known once they train"
     if preview.step is None:
         return "unknown"
     left = f", about {rough_duration(preview.remaining_s)} left" if preview.remaining_s else ""

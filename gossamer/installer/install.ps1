@@ -3,55 +3,222 @@
 # SOURCE is the address or path of the repository, or of a wheel. VERSION is a tag, a branch or a commit.
 $root = Join-Path $env:LOCALAPPDATA 'gossamer-program'
 
-function Find-Uv {
+function Find-Uv($work) {
     $own = Join-Path $root 'uv\uv.exe'
     foreach ($uv in 'uv.exe', $own) {
         try { if ([version](& $uv --version).Split(' ')[1] -ge [version]'0.14') { return $uv } } catch { }
     }
-    $env:UV_UNMANAGED_INSTALL = Split-Path $own
-    powershell -NoProfile -ExecutionPolicy Bypass -Command 'irm https://astral.sh/uv/0.14.1/install.ps1 | iex' | Out-Host
-    if (Test-Path -LiteralPath $own) { return $own }
-    throw 'uv could not be downloaded. Check the connection, or run: winget install astral-sh.uv'
-}
-
-function Invoke-Dulwich($folder) { # It does the work of git, which may be missing.
-    $script:gitLog = & $uv tool run --directory $folder --python $python 'dulwich>=1,<2' @args 2>&1
-    $LASTEXITCODE -eq 0
+    $url = 'https://files.pythonhosted.org/packages/0f/a9/930e960d7fa57a5df554d8043ab675161e6f3b976457b6b93ecdc1b19296/uv-0.14.1-py3-none-win_amd64.whl'
+    try { (New-Object Net.WebClient).DownloadFile($url, "$work\uv.zip") } catch { throw "uv could not be downloaded. Check the connection. $_" }
+    $hash = (Get-FileHash -LiteralPath "$work\uv.zip").Hash
+    if ($hash -ne 'e3a5aa95b90f52e58ce0b9ae0bb35651c576b5ac3086ac761ef08170efb6c469') { throw 'The download of uv is damaged. Try again.' }
+    Expand-Archive -LiteralPath "$work\uv.zip" -DestinationPath $work
+    Move-Item -LiteralPath "$work\uv-0.14.1.data\scripts\uv.exe" -Destination (New-Item -Force $own) -Force
+    $own
 }
 
 function Install-Gossamer($source, $version) {
     if (-not $source) { throw 'usage: install.ps1 SOURCE [VERSION]' }
-    "Installing Gossamer from $source into $root"
-    $ProgressPreference = 'SilentlyContinue'
-    $before = $env:UV_CACHE_DIR, $env:UV_PYTHON_INSTALL_DIR, $env:UV_UNMANAGED_INSTALL
-    $work = Join-Path ([IO.Path]::GetTempPath()) ([IO.Path]::GetRandomFileName())
+    if ((Get-ItemProperty 'HKLM:\SYSTEM\CurrentControlSet\Control\CI\Policy' -ErrorAction Ignore).VerifiedAndReputablePolicyState -eq 1) {
+        throw 'Smart App Control blocks Python, which is not signed. Use another PC, or turn it off in Windows Security > App & browser control. Windows may not let you turn it on again.'
+    }
+    $work = (New-Item -ItemType Directory (Join-Path ([IO.Path]::GetTempPath()) ([IO.Path]::GetRandomFileName()))).FullName
+    $before = Get-Item env:UV_*
     try {
-        if (-not $env:UV_CACHE_DIR) { $env:UV_CACHE_DIR = Join-Path $root 'cache' }
-        if (-not $env:UV_PYTHON_INSTALL_DIR) { $env:UV_PYTHON_INSTALL_DIR = Join-Path $root 'python' }
-        $python = if ($env:UV_PYTHON) { $env:UV_PYTHON } else { '3.14' }
-        if (-not (Test-Path -LiteralPath "$env:SystemRoot\System32\vcruntime140_1.dll")) {
-            "PyTorch needs Microsoft's Visual C++ runtime. Windows will ask for permission to install it."
-            winget install --exact --source winget Microsoft.VCRedist.2015+.x64
-        }
-        $uv = Find-Uv
-        # uv's own Python has the headers that Triton needs.
-        & $uv python install --no-bin --no-registry $python
-        if ($LASTEXITCODE) { "Looking for Python $python on this machine instead" }
-        if ($source -like '*.whl') {
-            & $uv pip install --quiet --python $python --no-deps --refresh --target $work $source
-            if ($LASTEXITCODE) { throw "$source could not be fetched. Check the address and the connection." }
-        } elseif (-not (Invoke-Dulwich . clone '--' $source $work)) {
-            throw "$source could not be fetched: $(@($script:gitLog)[-1]). Check the address and the connection."
-        } elseif ($version -and -not ((Invoke-Dulwich $work checkout "origin/$version") -or (Invoke-Dulwich $work checkout $version))) {
-            throw "$source has no version $version. Name one of its tags, branches or commits."
-        }
-        & $uv run --quiet --python $python --script "$work\gossamer\installer\install.py" $root $source
+        Remove-Item env:UV_*MANAGED_PYTHON, env:UV_PYTHON_PREFERENCE*, env:UV_PYTHON_DOWNLOADS*, env:UV_WORKING_DIR*
+        $env:UV_PYTHON_INSTALL_DIR = Join-Path $root 'python'
+        $uv = Find-Uv $work
+        $python = 'run', '--no-config', '--no-project', '--isolated', '--cache-dir', (Join-Path $root 'cache'), '--python', '3.14', 'python', '-I'
+        & $uv @python -c pass
+        if ($LASTEXITCODE) { throw 'Python could not be downloaded or started. See the message above, and check the connection.' }
+        [IO.File]::WriteAllText(($file = Join-Path $work 'fetch.py'), $fetch)
+        & $uv @python $file "--version=$version" @args '--' $root $source
         if ($LASTEXITCODE) { throw 'Gossamer was not installed.' }
     } finally {
-        $env:UV_CACHE_DIR, $env:UV_PYTHON_INSTALL_DIR, $env:UV_UNMANAGED_INSTALL = $before
+        $env:UV_PYTHON_INSTALL_DIR = $null
+        $before | ForEach-Object { Set-Item "env:$($_.Name)" $_.Value }
         Remove-Item -LiteralPath $work -Recurse -Force -ErrorAction Ignore
     }
 }
 
+function Invoke-Gossamer { & "$root\versions\$(Get-Content -LiteralPath "$root\current")\Scripts\python.exe" -I -m gossamer @args }
+
+$fetch = @'
+# Begin of fetch.py, which `python -m scripts.reference` copies here.
+"""Fetches a version of Gossamer, and lets it install itself: fetch.py ROOT SOURCE --version=VERSION [--any]
+
+It runs before anything is installed, so the install scripts carry a copy, and it imports only the standard library.
+"""
+
+import argparse
+import json
+import os
+import re
+import subprocess
+import sys
+import tomllib
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from typing import Any, NoReturn
+
+NETWORK = re.compile(
+    "index|find.links|tls|cert|proxy|http|insecure|keyring|credentials|mirror", re.IGNORECASE
+)
+"""Of the user's settings for uv, only these apply."""
+INSTALLER = "gossamer/installer/install.py"
+PYTHON = "{}.{}".format(*sys.version_info)
+DULWICH = "import importlib.metadata as m, sys; sys.exit(m.entry_points(group='console_scripts')['dulwich'].load()())"
+
+
+def fail(what: str, fix: str) -> NoReturn:
+    sys.exit(f"error {what}\nfix   {fix}")
+
+
+def own_environment(root: Path, config_file: Path) -> dict[str, str]:
+    """Return the variables for uv, and write its settings."""
+    system = os.environ.get("PROGRAMDATA", "/etc")
+    user = os.environ.get("APPDATA") or os.environ.get("XDG_CONFIG_HOME") or Path.home() / ".config"
+    settings: dict[str, Any] = {}
+    for file in map(Path, (f"{system}/uv/uv.toml", os.environ.get("UV_CONFIG_FILE") or f"{user}/uv/uv.toml")):
+        try:
+            settings |= tomllib.loads(file.read_text("utf-8-sig")) if file.is_file() else {}
+        except (OSError, ValueError) as error:
+            fail(f"your settings for uv in {file} cannot be read: {error}", "correct or rename that file")
+    config_file.write_text("\n".join(_network_settings(settings)), "utf-8")
+    foreign = re.compile("UV_|PYTHON|VIRTUAL_ENV|CONDA_")
+    kept = {
+        name: text for name, text in os.environ.items() if NETWORK.search(name) or not foreign.match(name)
+    }
+    own = {
+        "UV_CONFIG_FILE": config_file,
+        "UV_CACHE_DIR": root / "cache",
+        "UV_PYTHON_INSTALL_DIR": root / "python",
+    }
+    return kept | {name: str(path) for name, path in own.items()}
+
+
+def _network_settings(table: dict[str, Any], prefix: str = "") -> list[str]:
+    lines = [f"{prefix}{key} = {_toml(value)}" for key, value in table.items() if NETWORK.search(key)]
+    return lines + (_network_settings(table["pip"], "pip.") if "pip" in table else [])
+
+
+def _toml(value: object) -> str:
+    if isinstance(value, dict):
+        return "{" + ", ".join(f"{json.dumps(key)} = {_toml(each)}" for key, each in value.items()) + "}"
+    return (
+        f"[{', '.join(map(_toml, value))}]"
+        if isinstance(value, list)
+        else json.dumps(value, ensure_ascii=False)
+    )
+
+
+class Fetcher:
+    def __init__(self, root: Path, work: Path) -> None:
+        self.root, self.work, self.copy = root, work, work / "source"
+        self.environment = own_environment(root, work / "settings.toml")
+
+    def uv(self, *arguments: str | Path, folder: Path | None = None) -> tuple[bool, str]:
+        """Return whether it has succeeded, and its output."""
+        done = self._run(arguments, folder, stdout=subprocess.PIPE, stderr=subprocess.STDOUT)
+        return not done.returncode, done.stdout.decode(errors="replace").strip()
+
+    def _run(
+        self, arguments: Any, folder: Path | None = None, **options: Any
+    ) -> subprocess.CompletedProcess[bytes]:
+        command, options["stdin"] = [os.environ["UV"], *arguments], subprocess.DEVNULL
+        return subprocess.run(command, cwd=folder or self.work, env=self.environment, **options)  # noqa: S603
+
+    def git(self, *arguments: str | Path, folder: Path | None = None) -> tuple[bool, str]:
+        """dulwich does the work of git, which may be missing."""
+        options = "--quiet", "--isolated", "--no-project", "--python", PYTHON, "--with", "dulwich>=1,<2"
+        return self.uv("run", *options, "python", "-I", "-c", DULWICH, *arguments, folder=folder)
+
+    def fetch(self, source: str, version: str) -> None:
+        if source.endswith(".whl"):
+            options = "--quiet", "--python", PYTHON, "--no-deps", "--refresh", "--target", self.copy
+            _, said = self.uv("pip", "install", *options, source)
+        else:
+            _, said = self.git("clone", "--", source, self.copy)
+        if not (self.copy / INSTALLER).exists():  # dulwich also exits with 0 if the server is unreachable.
+            why = " ".join(said.split())[-400:] or "it has no installer"
+            fail(
+                f"{source} could not be fetched: {why}", "check the address and the connection, and try again"
+            )
+        names = (f"origin/{version}", version)
+        if version and not any(self.git("checkout", name, folder=self.copy)[0] for name in names):
+            fail(f"{source} has no version {version}", "name one of its tags, branches or commits")
+
+    def is_older_than(self, installed: Path) -> bool:
+        """Within one release, a commit is older if the installed one descends from it."""
+        new, old = (
+            _release(self.copy, "**/node/version.py"),
+            _release(installed, "**/gossamer/node/version.py"),
+        )
+        commit = json.loads((installed / "source.json").read_text("utf-8"))["version"]
+        if new != old or not (commit and (self.copy / ".git").exists()):
+            return new < old
+        earlier = re.findall("(?m)^[0-9a-f]{40,}", self.git("rev-list", commit, folder=self.copy)[1])
+        return head_of(self.copy) in set(earlier) - {commit}
+
+    def install(self, source: str) -> int:
+        """The fetched version says which Python it needs. uv's own has the headers that Triton needs."""
+        wanted = re.search(r'requires-python = "==([0-9.]+)\.\*"', (self.copy / INSTALLER).read_text("utf-8"))
+        python = wanted[1] if wanted else PYTHON
+        self.uv("python", "install", "--no-bin", "--no-registry", python)  # Otherwise the machine's is used.
+        arguments = "run", "--quiet", "--python", python, "--script", self.copy / INSTALLER, self.root, source
+        return self._run(arguments).returncode
+
+
+def head_of(checkout: Path) -> str:
+    head = (checkout / ".git/HEAD").read_text("utf-8").strip()
+    return (checkout / ".git" / head[5:]).read_text("utf-8").strip() if head.startswith("ref: ") else head
+
+
+def _release(folder: Path, pattern: str) -> list[int]:
+    texts = (file.read_text("utf-8") for file in folder.glob(pattern))
+    return [
+        int(each) for each in re.findall("[0-9]+", "".join(re.findall('VERSION = "(.*)"', next(texts, ""))))
+    ]
+
+
+def working_version(root: Path) -> Path | None:
+    """Return the environment that is installed, if it starts."""
+    try:
+        environment = root / "versions" / (root / "current").read_text("utf-8")
+        python = environment / ("Scripts/python.exe" if sys.platform == "win32" else "bin/python")
+        subprocess.run([python, "-I", "-c", "import gossamer.cli.main"], capture_output=True, check=True)  # noqa: S603
+    except OSError, subprocess.CalledProcessError:
+        return None
+    return environment
+
+
+def main(words: list[str]) -> int:
+    parser = argparse.ArgumentParser()
+    parser.add_argument("root", type=Path)
+    parser.add_argument("source", type=lambda text: os.path.abspath(text) if os.path.exists(text) else text)
+    parser.add_argument("--version", default="")
+    parser.add_argument("--any", action="store_true", help="also install an earlier version")
+    asked = parser.parse_args(words)
+    sys.stderr.write(f"Installing Gossamer from {asked.source} into {asked.root}\n")
+    with TemporaryDirectory(prefix="gossamer-", ignore_cleanup_errors=True) as work:
+        fetcher = Fetcher(asked.root.absolute(), Path(work))
+        fetcher.fetch(asked.source, "" if asked.source.endswith(".whl") else asked.version)
+        if not asked.any and (installed := working_version(asked.root)) and fetcher.is_older_than(installed):
+            sys.stderr.write(
+                "A newer version is installed, and stays. To go back: gossamer update --to VERSION\n"
+            )
+            return 0
+        return fetcher.install(asked.source)
+
+
+if __name__ == "__main__":
+    try:
+        sys.exit(main(sys.argv[1:]))
+    except KeyboardInterrupt:
+        sys.exit(130)
+# End of fetch.py.
+'@
+
+# The call:
 Install-Gossamer @args
-& "$root\bin\gossamer.exe" doctor
+Invoke-Gossamer doctor

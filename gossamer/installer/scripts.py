@@ -1,7 +1,10 @@
 """Turns the install scripts into files that install one version, and then perhaps join a run."""
 
+import json
+import re
 import shlex
 from collections.abc import Sequence
+from contextlib import suppress
 from pathlib import Path
 from typing import Literal
 
@@ -11,11 +14,12 @@ System = Literal["linux", "mac", "windows"]
 SYSTEMS: dict[str, System] = {"linux": "linux", "darwin": "mac", "win32": "windows"}
 """By ``sys.platform``."""
 
+_CALL, _ABOUT = "# The call:", "# About this run: "
 _BATCH_HEADER = """\
 <# :
 @echo off
 set "JOIN_FILE=%~f0"
-powershell -NoProfile -Command "try { iex ([IO.File]::ReadAllText($env:JOIN_FILE)) } catch { $_.ToString() }"
+powershell -NoProfile -Command "try { iex (Get-Content -Raw -LiteralPath $env:JOIN_FILE) } catch { $_.ToString() }"
 pause
 exit /b
 #>
@@ -23,28 +27,46 @@ exit /b
 """Windows runs a .cmd file on a double click, but not a .ps1 file. To PowerShell, these lines are a comment."""
 
 
-def installing(system: System, source: Source) -> str:
-    """Return the system's script, with the call for ``source`` in place of its last paragraph."""
+def with_fetch(script: str) -> str:
+    """Return an install script with the present ``fetch.py`` between its two marks."""
+    code = Path(__file__).with_name("fetch.py").read_text("utf-8")
+    return re.sub(
+        r"(?ms)(^# Begin of fetch[^\n]*\n).*(^# End of fetch)", lambda m: m[1] + code + m[2], script
+    )
+
+
+def installing(system: System, source: Source, *, may_go_back: bool = False) -> str:
+    """Return the system's script, with the call for ``source`` in place of its own."""
     name, function, quote = (
         ("install.ps1", "Install-Gossamer", _powershell_text)
         if system == "windows"
         else ("install.sh", "install_gossamer", shlex.quote)
     )
-    definitions = Path(__file__).with_name(name).read_text("utf-8").rpartition("\n\n")[0]
-    return f"{definitions}\n\n{function} {quote(source.address)} {quote(source.version)}\n"
+    definitions = Path(__file__).with_name(name).read_text("utf-8").partition(_CALL)[0]
+    words = [source.address, source.version, *["--any"] * may_go_back]
+    return f"{definitions}{function} {' '.join(map(quote, words))}\n"
 
 
-def joining(system: System, source: Source, invite: str, options: Sequence[str]) -> bytes:
-    """Return a volunteer's file. Its invite is a comment that ``gossamer volunteer`` reads, and no shell does."""
+def joining(
+    system: System, source: Source, invite: str, options: Sequence[str], about: Sequence[str] = ()
+) -> bytes:
+    """Return a volunteer's file. The invite and the lines ``about`` the run are comments for ``gossamer volunteer``."""
     assert invite.isprintable()
     if system == "windows":
-        program, words = r'& "$root\bin\gossamer.exe"', [*map(_powershell_text, options), "$env:JOIN_FILE"]
-        text = f"{_BATCH_HEADER}{installing(system, source)}{program} doctor\n"
+        program, words = "Invoke-Gossamer", [*map(_powershell_text, options), "$env:JOIN_FILE"]
+        text = f"{_BATCH_HEADER}{installing(system, source)}"
     else:
         program, words = '"$root/bin/gossamer"', [*map(shlex.quote, options), '-- "$0"']
-        text = f"{installing(system, source)}{program} doctor || true\n"
-    text += f"{program} volunteer {' '.join(words)}\n# {invite}\n"
+        text = installing(system, source)
+    text += f"{program} volunteer {' '.join(words)}\n# {invite}\n{_ABOUT}{json.dumps(about)}\n"
     return (text.replace("\n", "\r\n") if system == "windows" else text).encode()
+
+
+def about_in(text: str) -> list[str]:
+    """Return the lines that a volunteer's file has about its run. They are untrusted."""
+    with suppress(ValueError, TypeError):
+        return [str(line) for line in json.loads(text.rpartition(_ABOUT)[2])] if _ABOUT in text else []
+    return []
 
 
 def _powershell_text(text: str) -> str:

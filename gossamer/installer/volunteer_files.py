@@ -28,6 +28,8 @@ class Invitation:
     expires: str | None
     source: Source
     release: str
+    about: Sequence[str] = ()
+    """Who runs it and why."""
 
     def write(self, folder: Path) -> list[Path]:
         """Write private files, because they contain the invite. Raises GossamerError."""
@@ -44,7 +46,9 @@ class Invitation:
 
     def _files(self) -> dict[str, bytes]:
         joining = {
-            name: scripts.joining(system, for_system(self.source, system), self.invite, self.options)
+            name: scripts.joining(
+                system, for_system(self.source, system), self.invite, self.options, self.about
+            )
             for system, name in FILES.items()
         }
         return {PAGE: self._page().encode()} | joining
@@ -57,6 +61,7 @@ class Invitation:
         template = Path(__file__).with_name("volunteers.txt").read_text("utf-8")
         return template.format(
             name=self.name,
+            about="".join(f"\n{line}\n" for line in self.about),
             release=self.release,
             address=self.source.address,
             validity=" ".join(validity).strip(),

@@ -37,7 +37,7 @@ class Vote(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True
     @property
     def text(self) -> str:
         return (
-            f"against the base model, it won for its language {self.language.text}; for its content"
+            f"the win rate against the base model for the language is {self.language.text}; for the content,"
             f" {self.content.text}; {self.voters:,} voters{f' ({self.note})' * bool(self.note)} cast"
             f" {self.votes:,} blind votes on {self.questions:,} questions, and anyone with the page could vote"
         )

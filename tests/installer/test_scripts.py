@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from gossamer.installer import scripts
+from gossamer.installer import fetch, scripts
 from gossamer.installer.installation import Source
 from gossamer.p2p.identity.invite import Invite, find_invite
 
@@ -17,8 +17,7 @@ INVITE = Invite(run=bytes(32), addresses=(f"/dns/{ODD.replace(' ', '')}/tcp/1/p2
 RECORDER = """#!/bin/sh
 [ "$1" != --version ] || exec echo 'uv 0.14.1 (made up)'
 printf '%s\\n' "$@" >> "$LOG"
-case "$*" in *" clone "*) for last; do :; done; mkdir -p "$last" ;; *origin/*) exit 1 ;; esac
-[ "$1" != "$FAILS" ]
+for word; do case $word in *fetch.py) cp "$word" "$LOG.py" && [ -z "$FAILS" ]; exit ;; esac; done
 """
 SHELLS = ["sh", "bash", "zsh", pytest.param("pwsh", marks=pytest.mark.system)]
 
@@ -28,14 +27,17 @@ def run_file(shell: str, folder: Path, fails: str = "") -> tuple[int, list[str],
     if shutil.which(shell) is None:
         pytest.skip(f"{shell} is not installed")
     data = folder / "data & more"
-    for program in ("uv", "uv.exe", "winget", "gossamer", "gossamer.exe"):
-        recorder = data / "gossamer-program" / "bin" / program
+    for program in ("versions/a/Scripts/python.exe", "bin/uv", "bin/uv.exe", "bin/gossamer"):
+        recorder = data / "gossamer-program" / program
         recorder.parent.mkdir(parents=True, exist_ok=True)
         recorder.write_text(RECORDER)
         recorder.chmod(0o755)
+    (data / "gossamer-program" / "current").write_text("a")
     file = folder / "join $x & 'y' %z% ž"
     file.write_bytes(
-        scripts.joining("windows" if shell == "pwsh" else "linux", SOURCE, INVITE, ["--bootstrap", ODD])
+        scripts.joining(
+            "windows" if shell == "pwsh" else "linux", SOURCE, INVITE, ["--bootstrap", ODD], [ODD]
+        )
     )
     environment = {
         "PATH": f"{recorder.parent}:{os.environ['PATH']}",
@@ -62,13 +64,12 @@ def _dotnet_root() -> str:
 
 @pytest.mark.parametrize("shell", SHELLS)
 def test_every_text_arrives_unchanged(shell: str, tmp_path: Path) -> None:
-    code, arguments, file = run_file(shell, tmp_path, fails="doctor")
+    code, arguments, file = run_file(shell, tmp_path)
     assert code == 0
-    assert arguments.count(SOURCE.address) == 2  # for the clone, and for the installer
-    assert arguments[arguments.index(SOURCE.version) - 1] == "checkout"
-    assert [word for word in arguments[arguments.index("doctor") :] if word != "--"] == [
-        *("doctor", "volunteer", "--bootstrap", ODD, str(file))
-    ]
+    assert {SOURCE.address, f"--version={SOURCE.version}"} <= set(arguments)
+    joining = [word for word in arguments[arguments.index("volunteer") :] if word != "--"]
+    assert joining == ["volunteer", "--bootstrap", ODD, str(file)]
+    assert Path(fetch.__file__).read_text() in (tmp_path / "log.py").read_text()
     assert find_invite(file.read_text()) == INVITE
     assert not any("gossamer:join" in word for word in arguments)  # Other users can read command lines.
 
@@ -77,6 +78,17 @@ def test_every_text_arrives_unchanged(shell: str, tmp_path: Path) -> None:
 def test_nothing_is_joined_if_the_installation_fails(shell: str, tmp_path: Path) -> None:
     _, arguments, _ = run_file(shell, tmp_path, fails="run")
     assert arguments[-1] == SOURCE.address
+
+
+def test_a_changed_download_of_uv_is_not_run(tmp_path: Path) -> None:
+    for name, code in {"uv": "exit 1", "uname": "echo Linux x86_64", "curl": 'echo changed > "$2"'}.items():
+        (tmp_path / name).write_text(f"#!/bin/sh\n{code}")
+        (tmp_path / name).chmod(0o755)
+    environment = {"PATH": f"{tmp_path}:{os.environ['PATH']}", "HOME": str(tmp_path)}
+    script = scripts.installing("linux", SOURCE)
+    done = subprocess.run(["sh"], input=script, env=environment, capture_output=True, text=True)
+    assert (done.returncode, "damaged or was changed" in done.stderr) == (1, True)
+    assert not (tmp_path / ".local").exists()
 
 
 def test_the_windows_file_suits_cmd_in_every_code_page() -> None:

@@ -181,9 +181,27 @@ def test_the_modules_of_cuda_are_loaded_outside_the_sandbox(
 def test_environment_settings_are_reported_as_ignored(
     gossamer: Gossamer, systemd: Systemd, ready: Home, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setenv("GOSSAMER_DEVICE", "cpu")
-    assert "GOSSAMER_DEVICE; write them to" in gossamer("service", "install").out
-    assert "GOSSAMER_DEVICE" not in (systemd.user_units / "gossamer.service").read_text()
+    monkeypatch.setenv("GOSSAMER_LAN", "false")
+    assert "GOSSAMER_LAN" in gossamer("service", "install").out.partition("not in the unit")[2]
+    assert "GOSSAMER_LAN" not in (systemd.user_units / "gossamer.service").read_text()
+
+
+def test_the_unit_keeps_what_decides_the_device(gossamer, systemd, ready, monkeypatch) -> None:
+    variables = {"CUDA_VISIBLE_DEVICES": "", "HSA_OVERRIDE_GFX_VERSION": "11.0.0", "GOSSAMER_DEVICE": "cpu"}
+    for name, value in variables.items():
+        monkeypatch.setenv(name, value)
+    assert "GOSSAMER_DEVICE=cpu" in gossamer("service", "install").out
+    text = (systemd.user_units / "gossamer.service").read_text()
+    assert {f"{name}={value}" for name, value in variables.items()} <= set(directives(text)["Environment"])
+
+
+def test_a_program_whose_path_systemd_refuses_is_started_by_a_shell(
+    gossamer, systemd, ready, monkeypatch
+) -> None:
+    monkeypatch.setattr(service_commands, "lasting_command", lambda: ["/home/O'Neil/gossamer"])
+    gossamer("service", "install")
+    line = """ExecStart=/bin/sh -c "exec \\"$$0\\" \\"$$@\\"" "/home/O'Neil/gossamer" run"""
+    assert line in (systemd.user_units / "gossamer.service").read_text()
 
 
 def test_xdg_directories_are_passed_to_the_unit(

@@ -10,9 +10,12 @@ from unittest import mock
 
 import pytest
 
+from gossamer.cli.checks import accelerator
+from gossamer.cli.checks.finding import Finding
 from gossamer.cli.commands import swarm_preview
 from gossamer.cli.service import running, update, volunteer
 from gossamer.common.errors import PeerUnreachable
+from gossamer.installer import scripts
 from gossamer.installer.installation import Installation, Source
 from gossamer.node.home.folder import SPEC_FILE
 from gossamer.p2p.identity.invite import Invite
@@ -21,6 +24,11 @@ from tests.cli.fake_node import PEERS, status_of
 from tests.sources import ROOT
 
 INVITE = Invite(run=bytes(32), addresses=(f"/ip4/127.0.0.1/tcp/1/p2p/{PEERS[0]}",)).format()
+FINDINGS = [
+    Finding(check="a", level="ok", found="all is well"),
+    Finding(check="b", level="warn", found="old driver"),
+]
+PURPOSE = 'Pour le breton "#> 🙂'
 REPOSITORY = "https://example.org/gossamer"
 
 
@@ -31,6 +39,7 @@ def steps(monkeypatch: pytest.MonkeyPatch) -> mock.Mock:
     steps.start.return_value.__enter__.return_value = mock.Mock(returncode=8, **{"poll.return_value": None})
     steps.start.return_value.__exit__.return_value = False
     monkeypatch.setattr(volunteer, "_start_joining", steps.start)
+    monkeypatch.setattr(accelerator, "check_accelerator", mock.AsyncMock(return_value=FINDINGS))
     monkeypatch.setattr(volunteer, "stop_node", steps.stop)
     monkeypatch.setattr(volunteer.service, "install", steps.install)
     monkeypatch.setattr(volunteer.service, "is_available", lambda: True)
@@ -51,17 +60,21 @@ def test_the_organiser_gets_a_page_and_a_file_for_each_system(gossamer, home, no
     home.run_folder(run_id(spec)).mkdir(parents=True)
     (home.run_folder(run_id(spec)) / SPEC_FILE).write_bytes(canonical_bytes(spec))
     home.remember_run(run_id(spec))
-    answer = json.loads(gossamer("invite", "--files", "send", "--source", REPOSITORY, "--json").out)
+    options = "--files", "send", "--source", REPOSITORY, "--purpose", PURPOSE, "--contact", "a@example.org"
+    answer = json.loads(gossamer("invite", *options, "--json").out)
     page, *files = (Path(name).read_text() for name in answer["files"])
     assert [(answer["invite"] in text, REPOSITORY in text) for text in files] == [(True, True)] * 3
-    assert answer["invite"] not in page
+    assert (answer["invite"] in page, PURPOSE in page) == (False, True)
+    assert [scripts.about_in(text)[-2:] for text in files] == [[PURPOSE, "a@example.org"]] * 3
     assert all(Path(name).name in page for name in answer["files"][1:])
     manual = (ROOT / "docs" / "VOLUNTEERS.md").read_text()
     assert all(f"`{word.rstrip(',')}`" in manual for word in page.split() if word.startswith("~/."))
 
 
 def test_a_volunteer_joins_and_then_the_service_takes_over(gossamer, steps, monkeypatch) -> None:
-    Path("join.sh").write_text(f"exit\n# {INVITE}\n")
+    Path("join.sh").write_bytes(
+        scripts.joining("windows", Source(REPOSITORY), INVITE, [], [PURPOSE, "\x1b[2J"])
+    )
     monkeypatch.setattr(sys, "stdin", io.StringIO("$(reboot)\n-Žofie O'Neil 李\nyes\n"))
     statuses = [
         None,
@@ -73,7 +86,10 @@ def test_a_volunteer_joins_and_then_the_service_takes_over(gossamer, steps, monk
     ]
     monkeypatch.setattr(volunteer, "node_in", lambda _: statuses.pop(0))
     monkeypatch.setattr(volunteer, "POLL_S", 0)
-    assert gossamer("volunteer", "join.sh").code == 0
+    done = gossamer("volunteer", "join.sh")
+    assert done.code == 0
+    shown = [each in done.err for each in (PURPOSE, "old driver", "all is well", "\x1b")]
+    assert shown == [True, True, False, False]
     assert (names_of(steps), statuses) == (["start", "hand_over", "install", "await_node"], [])
     _, invite, options = steps.start.call_args.args
     assert (invite.format(), options) == (INVITE, ["--display-name=-Žofie O'Neil 李"])
@@ -108,7 +124,7 @@ def installation(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Installatio
 def run_update(gossamer, node, monkeypatch, script: str, **environment: str):
     """Update with ``script`` in place of the installer, while a process with ``environment`` poses as the node."""
     monkeypatch.setattr(
-        update.scripts, "installing", lambda *_: f'cd "$XDG_DATA_HOME/gossamer-program"; {script}'
+        update.scripts, "installing", lambda *_, **__: f'cd "$XDG_DATA_HOME/gossamer-program"; {script}'
     )
     with subprocess.Popen(["/bin/cat"], stdin=subprocess.PIPE, env=environment) as process:
         node.status = status_of(0, pid=process.pid)

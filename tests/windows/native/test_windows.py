@@ -166,9 +166,10 @@ while True:
 
 def test_the_doctor_names_a_missing_runtime(monkeypatch: pytest.MonkeyPatch) -> None:
     assert CHECKS["runtime"]
+    monkeypatch.setattr(software.machine, "RUNTIME_MIN", (14, 0))  # Wine's own is older than a real one.
     assert software.check_visual_cpp(None)[0].level == "ok"
-    monkeypatch.setattr(software, "VISUAL_CPP_LIBRARIES", ("msvcp999.dll",))
-    assert "VCRedist" in software.check_visual_cpp(None)[0].fix
+    monkeypatch.setattr(software.machine, "RUNTIME_MIN", (99, 0))
+    assert "vc_redist" in software.check_visual_cpp(None)[0].fix
 
 
 def test_segments_that_are_written_at_once_stay_intact(tmp_path: Path) -> None:
