@@ -11,8 +11,8 @@ from tests.process.single_node import SingleNode
 from tests.process.swarm import WAIT_S_MAX, gossamer
 
 
-def member(name):
-    node = SingleNode(Path.cwd(), name)
+def member(name, *, apart=False):
+    node = SingleNode(Path.cwd(), name, apart=apart)
     node.home.config_file.write_text("lan = false\nupnp = false\n")
     return node
 
@@ -29,8 +29,9 @@ async def logged(node, event):
             await trio.sleep(0.1)
 
 
-def output(*arguments):
-    done = gossamer(*arguments, "--json")
+def output(*arguments, by=None):
+    """``by`` is the member that types the command, without ``--home``."""
+    done = gossamer(*arguments, "--json", variables=by.variables if by else ())
     assert done.returncode == 0, done.stderr
     assert "warning" not in done.stderr
     return json.loads(done.stdout)

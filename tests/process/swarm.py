@@ -56,7 +56,9 @@ def with_steps(steps: int, spec: str = SPEC) -> str:
     return spec.replace(str(ENDLESS), str(steps))
 
 
-def gossamer(*arguments: str | Path, namespace: str | None = None) -> subprocess.CompletedProcess[str]:
+def gossamer(
+    *arguments: str | Path, namespace: str | None = None, variables=()
+) -> subprocess.CompletedProcess[str]:
     """Run a command in a subprocess, optionally in a network namespace, and wait for it to exit."""
     within = [] if namespace is None else ["ip", "netns", "exec", namespace]
     environment = {key: value for key, value in os.environ.items() if not key.startswith("GOSSAMER_")}
@@ -64,7 +66,7 @@ def gossamer(*arguments: str | Path, namespace: str | None = None) -> subprocess
         [*within, sys.executable, "-P", "-m", "gossamer", *map(str, arguments)],
         capture_output=True,
         text=True,
-        env=environment | {"OMP_NUM_THREADS": "1"},
+        env=environment | {"OMP_NUM_THREADS": "1"} | dict(variables),
         timeout=WAIT_S_MAX,
         check=False,
     )
