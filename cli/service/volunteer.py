@@ -12,6 +12,7 @@ import typer
 from gossamer.cli.commands.control import hand_over_node, stop_node
 from gossamer.cli.common import CommandContext
 from gossamer.cli.inputs.invites import read_invite
+from gossamer.cli.inputs.published_name import PUBLISHED
 from gossamer.cli.service import commands as service
 from gossamer.cli.service.running import POLL_S, await_node, node_in
 from gossamer.cli.views.model_text import model_text
@@ -109,7 +110,7 @@ def _show_device_problems(common: CommandContext, config: NodeConfig) -> None:
 def _ask_for_name(default: str) -> str:
     """Raises GossamerError if the input ends."""
     while True:
-        sys.stderr.write(f"Your name, as the other members will see it{f' [{default}]' if default else ''}: ")
+        sys.stderr.write(f"Your name, which {PUBLISHED} (optional){f' [{default}]' if default else ''}: ")
         sys.stderr.flush()
         if not (line := sys.stdin.readline()):
             raise GossamerError(
