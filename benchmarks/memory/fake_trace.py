@@ -22,7 +22,7 @@ from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils._pytree import tree_leaves
 
 from gossamer.training.devices import agreement
-from gossamer.training.inner import batch_runner
+from gossamer.training.inner import batch_runner, execution
 from gossamer.training.inner.execution import streaming_of
 from gossamer.training.inner.memory.memory_plan import MemoryPlan
 from gossamer.training.inner.trainer import Trainer
@@ -146,6 +146,7 @@ def _without_values() -> Iterator[None]:
     with (
         mock.patch.object(agreement, "disagreement", return_value=None),
         mock.patch.object(batch_runner, "check_streaming"),
+        mock.patch.object(execution, "_with_targets", lambda targets, _: (None, targets)),
         mock.patch.object(packed_attention, "document_lengths", lambda rows: [rows.shape[1]] * len(rows)),
         mock.patch.object(
             packed_attention, "checked_kernel", return_value=packed_attention.attention_by_document

@@ -23,7 +23,6 @@ from torch import Tensor
 from torch.nn import functional as F
 
 from benchmarks.quality.untrained_model import Shape, model_folder
-from benchmarks.throughput.dense_targets import with_dense_targets
 from gossamer.node.base.base import spec_based_on
 from gossamer.node.base.execution_plan import plan_execution
 from gossamer.node.home.config import NodeConfig
@@ -67,9 +66,7 @@ def compare(device_name: str, shape: Shape, *, adapters: bool, rounds: int, step
         data = _write_text(Path(folder))
         for _ in range(rounds):
             trainer = Trainer.build(spec, data, device=device_name, plan=plan, folder=base)
-            batches = [
-                with_dense_targets(trainer.task.batch(number)) for number in range(max(steps, WARM_UP_STEPS))
-            ]
+            batches = [trainer.task.batch(number) for number in range(max(steps, WARM_UP_STEPS))]
             result.trainer.append(tokens / _seconds(trainer.run_slice, steps))
             del trainer
             gc.collect()
@@ -124,7 +121,9 @@ def _plain_loop(
     def train(steps: int) -> float:
         for batch in batches[:steps]:
             for inputs, targets in micro_batches(batch, plan.rows):
-                scaler.scale(loss_of(inputs.tokens, targets) * (len(targets) / spec.train.batch)).backward()
+                scaler.scale(
+                    loss_of(inputs.tokens.to(device), targets.to(device)) * (len(targets) / spec.train.batch)
+                ).backward()
             scaler.unscale_(optimizer)
             torch.nn.utils.clip_grad_norm_(trained, spec.optimizer.clip_norm)
             scaler.step(optimizer)

@@ -22,6 +22,7 @@ from gossamer.node.estimates.cards import Card
 from gossamer.node.estimates.member_needs import MemberNeeds
 from gossamer.node.planning.model_sizes import BASE_BYTES_PER_VALUE
 from gossamer.training.devices.capabilities import DeviceCapabilities
+from gossamer.training.devices.speed import Rates
 from gossamer.training.inner.memory.memory_estimate import memory_needed
 from gossamer.training.inner.memory.memory_plan import FitError, MemoryPlan
 from gossamer.training.inner.planner import Preferences, plan_memory
@@ -62,6 +63,8 @@ class Measured(NamedTuple):
 
 OURS = Measured("8 bits, compiled, 34 layers checkpointed", 15, 12.7, 3865, 3691, 4057)
 FASTEST_OTHER = Measured("**Unsloth**, 8 bits", 23, 22.0, 5211, 4471, 6245)
+H200 = Rates(2 * 2048 * 12_288 * 4096 / 261e-6, 4.3e12, 21e-6, 20e9, {"int8": 261 / (193 + 15)})
+"""Its measured rates, apart from that of the bus."""
 MEASURED = (
     OURS,
     Measured("4 bits, 3 layers checkpointed", 23, 20.6, 2942, 2917, 2968),
@@ -174,6 +177,13 @@ class Estimate:
 TEACHING = Estimate(Job.teaching("Qwen3-8B"))
 PRETRAINING = Estimate(Job.pretraining(360_000_000))
 """The two jobs of the README."""
+
+
+def estimate_for_h200() -> float:
+    """Return the tokens per second that the estimate gives for the plan of ``OURS``, which had no graphs."""
+    plan = MemoryPlan("int8", "bf16", 1, True, has_frozen_base=True, stored_layers=2, state_on_host=True)
+    cost = step_cost(TEACHING.job.work, plan, H200, is_compiled=True)
+    return cost.tokens / cost.total_s
 
 
 def _groups() -> Iterator[tuple[Job, Sequence[Estimate | Measured]]]:

@@ -45,9 +45,11 @@ def ours(model: Path, gib: float, settings: dict[str, Any], folder: Path) -> Pre
     _say(planned=True)
     trainer = run.trainer(_limited(gib), plan)
     refusal = trainer.compile(only_if_faster=False) if node.compile is not False else "it is turned off"
+    unrecorded = trainer.record(only_if_faster=True) if plan.records else "the plan has none"
     trainer.run_slice(EARLY_REFRESHES - 1)
     compiled = f"not compiled, because {refusal}" if refusal else "compiled"
-    return lambda: trainer.run_slice(1).loss or 0.0, f"{plan.summary}; {compiled}"
+    graphs = f"no graphs, because {unrecorded}" if unrecorded else "as graphs"
+    return lambda: trainer.run_slice(1).loss or 0.0, f"{plan.summary}; {compiled}; {graphs}"
 
 
 def unsloth(model: Path, gib: float, settings: dict[str, Any], _folder: Path) -> Prepared:

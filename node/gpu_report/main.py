@@ -16,7 +16,7 @@ from gossamer.node.gpu_report.lines import NO_GPU, Line
 from gossamer.node.gpu_report.machine import describe_machine
 from gossamer.node.gpu_report.timing import time_adapters, time_pretraining
 from gossamer.node.gpu_report.values import check_values
-from gossamer.node.trainer.compiling import keep_triton_kernels
+from gossamer.node.trainer.compiling import keep_compiled_code
 from gossamer.node.trainer.other_ranks import use_device
 from gossamer.training.devices.selection import resolve_device
 from gossamer.training.devices.unused_gpu import find_unused_gpu
@@ -39,7 +39,7 @@ def _lines_of(section: str, device_name: str, folder: Path) -> Iterator[Line]:
             raise GossamerError(NO_GPU, why=f"{unused.what}: {unused.why}", fix=unused.fix)
         raise GossamerError(NO_GPU, fix="to check training on the CPU instead: gossamer doctor")
     use_device(device)
-    keep_triton_kernels(folder)
+    keep_compiled_code(folder)
     match section:
         case "machine":
             return describe_machine(device)

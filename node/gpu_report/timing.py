@@ -55,6 +55,8 @@ def _time_steps(
     trainer = run.trainer(device, plan)
     if is_compiled and (reason := trainer.compile(only_if_faster=False)):
         return Line("not compiled, so long runs are slower", "warn", reason)
+    unrecorded = trainer.record(only_if_faster=True) if plan.records else None
+    graphs = f"; no CUDA graphs, because {unrecorded}" if unrecorded else "; as CUDA graphs" * plan.records
     if device.type == "cuda":
         torch.cuda.reset_peak_memory_stats(device)
     step_s = median_s(lambda: trainer.run_slice(1), TIMED_S)
@@ -62,7 +64,7 @@ def _time_steps(
     estimate = memory_needed(machine, work, plan)
     return Line(
         f"{cost.tokens / step_s:,.0f} tokens/s (estimated {cost.tokens / cost.total_s:,.0f}),"
-        f" peak memory {_peak_memory(device)} (estimated {estimate / GIB:.1f} GiB); {plan.summary}"
+        f" peak memory {_peak_memory(device)} (estimated {estimate / GIB:.1f} GiB); {plan.summary}{graphs}"
     )
 
 

@@ -12,9 +12,8 @@ from torch import Tensor
 from gossamer.node.gpu_report.forms import adapter_forms, attempted
 from gossamer.node.gpu_report.lines import Line
 from gossamer.node.gpu_report.synthetic import SyntheticRun, adapter_spec, tuning_spec
-from gossamer.training.devices.agreement import TOLERANCES, sample, wrong_results
+from gossamer.training.devices.agreement import DEPTH_SLACK, TOLERANCES, sample, wrong_results
 from gossamer.training.devices.capabilities import detect_capabilities
-from gossamer.training.inner.compilation import DEPTH_SLACK
 from gossamer.training.inner.memory.memory_plan import MemoryPlan
 from gossamer.training.inner.planner import Preferences, plan_memory
 from gossamer.training.models.formats.table import FLOATS, FORMATS, BaseDtype

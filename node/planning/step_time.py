@@ -19,7 +19,7 @@ from gossamer.common.errors import GossamerError
 from gossamer.node.base.execution_plan import measure_cost, plan_execution
 from gossamer.node.home.config import NodeConfig
 from gossamer.node.planning.epoch import SAMPLE_SPEC, sample_in, save_sample
-from gossamer.node.trainer.compiling import compile_model, wants_compilation
+from gossamer.node.trainer.compiling import compile_model, record_passes, wants_compilation
 from gossamer.training.data.batches.corpus import Corpus
 from gossamer.training.data.documents import Text
 from gossamer.training.data.loading.location import DataLocation
@@ -186,6 +186,9 @@ def _timed(
         seconds = median_s(lambda: trainer.run_slice(1), effort.timed_s)
         if effort.run_s and compiles(seconds):
             compile_model(trainer, config)
+            seconds = median_s(lambda: trainer.run_slice(1), effort.timed_s)
+        if plan and plan.records and not (spec.one_byte or trainer.graphs.is_on):
+            record_passes(trainer)
             seconds = median_s(lambda: trainer.run_slice(1), effort.timed_s)
         times.append(seconds)
     return [StepTime(seconds, trainer.device.type, is_timed=True) for seconds in times]

@@ -32,7 +32,7 @@ from gossamer.node.shared_data.location import shared_location
 from gossamer.node.trainer.compiling import (
     compile_model,
     keep_compiled_code,
-    keep_triton_kernels,
+    record_passes,
     wants_compilation,
 )
 from gossamer.node.trainer.device_team import DeviceTeam
@@ -128,7 +128,7 @@ class TrainerBuilder:
     def plan(self, pretrained: Pretrained | None) -> None:
         self._pretrained = pretrained
         if resolve_device(self._config.device).type == "cuda":
-            keep_triton_kernels(self._setup.run_folder)
+            keep_compiled_code(self._setup.home.data_folder)
         self._plan = self._team.assemble(self._plan_for, self._setup.run_folder)
         self._remember_precision()
 
@@ -202,7 +202,7 @@ def build_trainer[T: Trainer](
     spec, config, peer = spec_from_bytes(setup.spec), setup.config, setup.peer
     device = resolve_device(config.device)
     if device.type == "cuda":
-        keep_triton_kernels(setup.run_folder)
+        keep_compiled_code(setup.home.data_folder)
     remedy = smaller_weights_remedy(device.type, plan)
     inherit_data_notes(spec, setup.home)
     with explain_out_of_memory("loading the model", remedy=remedy):
@@ -223,8 +223,10 @@ def build_trainer[T: Trainer](
         and work
         and wants_compilation(config, work, plan, trainer.device, spec.train.steps)
     ):
-        keep_compiled_code(setup.run_folder)
+        keep_compiled_code(setup.home.data_folder)
         compile_model(trainer, config)
+    if may_compile and plan and plan.records:
+        record_passes(trainer)
     if spec.replay_share:
         assert isinstance(task, LanguageTask)
         start = replayed_start(spec, trainer.layout, setup.run_folder)

@@ -1,6 +1,7 @@
-"""Decides whether the built-in trainer tries to compile its model, and reports the outcome."""
+"""Decides whether the built-in trainer tries to compile its model and to record its passes, and reports the outcome."""
 
 import os
+import shutil
 import sys
 from functools import partial
 from pathlib import Path
@@ -38,7 +39,11 @@ def compile_model(trainer: Trainer, config: NodeConfig) -> None:
     if (obstacle := compiler_obstacle(trainer.device)) and is_automatic:
         (log.warning if obstacle.fix else log.info)(obstacle.what, why=obstacle.why, fix=obstacle.fix)
         return
-    log.info("compiling the model", to_skip="set compile = false in config.toml", activity=True)
+    log.info(
+        "compiling the model, which takes minutes the first time",
+        to_skip="set compile = false in config.toml",
+        activity=True,
+    )
     reason = trainer.compile(only_if_faster=is_automatic)
     if reason is None:
         log.info("the compiled model passed its self-test")
@@ -49,19 +54,27 @@ def compile_model(trainer: Trainer, config: NodeConfig) -> None:
         log.warning("training without torch.compile", reason=reason, fix=fix)
 
 
-def keep_triton_kernels(run_folder: Path) -> None:
-    """Move Triton's cache out of the user's home, where a system service may not write. Call it before any kernel."""
-    if sys.platform == "linux":
-        os.environ.setdefault(TRITON_VARIABLE, str(run_folder / CACHE_FOLDER / "triton"))
+def record_passes(trainer: Trainer) -> None:
+    log.info("recording and checking CUDA graphs", activity=True)
+    if reason := trainer.record(only_if_faster=True):
+        log.info("training without CUDA graphs", reason=reason)
+    else:
+        log.info("the CUDA graphs passed their self-test")
 
 
-def keep_compiled_code(run_folder: Path) -> None:
-    """Move Inductor's cache out of the temporary folder, which a systemd unit loses at every start.
+def keep_compiled_code(data_folder: Path) -> None:
+    """Keep what Triton and Inductor compile with the home, for all its runs. Call it before any kernel.
 
-    Inductor does not always quote its paths, and on Windows they would become too long.
+    A system service may not write to the user's own folder, and loses its temporary one at every start. Inductor does
+    not always quote its paths, and on Windows they would become too long, but there both of its folders last.
     """
     from torch._inductor.runtime.cache_dir_utils import cache_dir, default_cache_dir
 
-    folder = str(run_folder / CACHE_FOLDER)
-    if sys.platform == "linux" and shell.quote(folder) == folder and cache_dir() == default_cache_dir():
-        os.environ[CACHE_VARIABLE] = folder
+    if sys.platform != "linux":
+        return
+    folder = data_folder / CACHE_FOLDER / torch.__version__
+    for outdated in {*folder.parent.glob("*")} - {folder}:
+        shutil.rmtree(outdated, ignore_errors=True)
+    os.environ.setdefault(TRITON_VARIABLE, str(folder / "triton"))
+    if shell.quote(str(folder)) == str(folder) and cache_dir() == default_cache_dir():
+        os.environ[CACHE_VARIABLE] = str(folder)

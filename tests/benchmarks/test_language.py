@@ -6,6 +6,7 @@ import transformers
 
 from benchmarks.quality.language import swarms
 from benchmarks.quality.language.cut_model import write_cut_model
+from benchmarks.throughput import table
 from tests.training.tiny_models import CHATML, save_model
 
 TEXT = "file 12 line 345"
@@ -26,4 +27,4 @@ def test_a_cut_model_has_the_same_logits_for_the_tokens_that_it_keeps(tmp_path):
 def test_the_swarms_merge_the_plan_for_an_8b_model():
     spec, swarm = swarms.teaching_spec(), swarms.swarm_of([swarms.Member()] * 4)
     assert (swarm.millions, spec.model_shards, spec.sends_signs) == (416, 4, True)
-    assert swarm.alone_s / spec.train.steps == pytest.approx(13.6, abs=0.05)
+    assert swarm.alone_s == pytest.approx(table.TEACHING.duration_s, rel=0.05)

@@ -42,3 +42,7 @@ def test_the_estimate_agrees_with_the_trace():
     run = SizedRun.of()
     shallow = SizedRun(run.config | {"num_hidden_layers": 3}, run.spec)
     assert estimate_over_trace(shallow, RTX_4090) == pytest.approx(1, abs=0.1)
+
+
+def test_the_estimate_reproduces_the_step_that_was_measured():
+    assert 0.8 < table.estimate_for_h200() / table.OURS.tokens_per_s < 1.2

@@ -5,11 +5,14 @@ compare with the CPU, or that expect particular values, still run here, but thei
 """
 
 import math
+import os
 from collections import defaultdict
 from dataclasses import replace
 from types import SimpleNamespace
 
 from tests.cuda.cards import current_card
+
+GRAPH_LOG = "EMPTY_DRIVER_GRAPH_LOG"
 
 
 def _torch(torch) -> None:
@@ -72,6 +75,35 @@ def _format_check(module) -> None:
     module.relative_speed = lambda name, device: measure(name, device) and module.FORMATS[name].typical_speed
 
 
+def _pass_check(module) -> None:
+    """Empty kernels take no time, so a faster way is timed once, and always wins."""
+    slowness = module.Trial.slowness
+    module.TIMED_TURNS, module.TURN_S_MIN = 1, 1e-9
+    module.Trial.slowness = lambda trial, switch: slowness(trial, switch) and None
+
+
+def _graphs(module) -> None:
+    """If ``GRAPH_LOG`` names a file, note in it whose graph is replayed, and whenever a pool is freed."""
+    if not (file := os.environ.get(GRAPH_LOG)):
+        return
+
+    def note(word):
+        with open(file, "a", encoding="utf-8") as log:
+            print(word, file=log)
+
+    def recorded(work, device, pool, original=module.recorded):
+        replay, word = (
+            original(work, device, pool),
+            "training" if work.__name__ == "<lambda>" else "generation",
+        )
+        return lambda: note(word) or replay()
+
+    def release(graphs, original=module.Graphs.release):
+        return original(graphs) and not note("release")
+
+    module.recorded, module.Graphs.release = recorded, release
+
+
 def _packed_inputs(module) -> None:
     """Assume a model like Llama, which isolates packed documents and does not transform its logits."""
     token_influence, probe_output_head = module.token_influence, module.probe_output_head
@@ -91,9 +123,11 @@ ADAPTATIONS = {
     "torch": _torch,
     "torch.nn.attention.varlen": _variable_length_attention,
     "gossamer.training.devices.allocator": _allocator,
+    "gossamer.training.devices.graphs": _graphs,
     "gossamer.training.devices.speed": _speed,
     "gossamer.training.inner.checks.head_check": _head_check,
     "gossamer.training.inner.checks.device_check": _device_check,
+    "gossamer.training.inner.checks.pass_check": _pass_check,
     "gossamer.training.models.formats.format_check": _format_check,
     "gossamer.training.models.forward.packed_inputs": _packed_inputs,
 }

@@ -19,8 +19,8 @@ class Card:
 
     @property
     def can_compile(self) -> bool:
-        """Triton does not support older cards, and this machine has only its build for Linux."""
-        return self.capability >= 70 and not self.is_on_windows
+        """Triton does not support older cards. Its build for Linux stands in for that for Windows."""
+        return self.capability >= 70
 
 
 CARDS = {

@@ -14,7 +14,7 @@ from gossamer.node.gpu_report.synthetic import SyntheticRun
 from gossamer.node.home.config import NodeConfig
 from gossamer.node.home.folder import Home
 from gossamer.node.trainer.building import build_trainer
-from gossamer.node.trainer.compiling import keep_triton_kernels
+from gossamer.node.trainer.compiling import keep_compiled_code
 from gossamer.node.trainer.protocol import Prepare
 from gossamer.training.devices.capabilities import detect_capabilities
 from gossamer.training.inner.memory.memory_estimate import memory_needed
@@ -48,6 +48,7 @@ class Member:
         trainer.evaluate(weights)
         trainer.held_out_sample().pieces[0](weights)
         assert trainer.run_slice(1).steps == 1
+        assert trainer.graphs.is_on == (self.plan.records and not trainer.spec.one_byte)
         self.check_memory()
 
     def check_memory(self) -> None:
@@ -62,7 +63,7 @@ def member_of(spec: RunSpec, config: dict, folder: Path, *, kind=Trainer, **sett
     spec, pretrained = run.spec, run.pretrained
     node = NodeConfig(**{"device": "cuda", "data_path": run.data_file, "compile": False} | settings)
     machine = replace(detect_capabilities(CUDA), host_memory=FREE_RAM_BYTES)
-    keep_triton_kernels(folder / "run")
+    keep_compiled_code(folder / "home")
     plan = plan_execution(node, spec, pretrained.config, folder, machine)
     setup = Prepare(canonical_bytes(spec), node, Home.at(folder / "home"), folder / "run", peer="member")
     base = _write_empty_weights(folder / "base", pretrained, plan)

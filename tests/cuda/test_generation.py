@@ -5,7 +5,7 @@ import torch
 
 from benchmarks.memory.models import MODELS
 from benchmarks.throughput.generation import PROMPT, SETTINGS, random_model
-from gossamer.node.trainer.compiling import keep_triton_kernels
+from gossamer.node.trainer.compiling import keep_compiled_code
 from gossamer.training.chat.decoding import Decoder, with_weights
 from gossamer.training.chat.graph import allow_graphs
 from gossamer.training.chat.lockstep import Lockstep, until
@@ -20,7 +20,7 @@ from tests.cuda.members import CUDA, host_waits
 def test_a_pass_is_one_graph_and_one_transfer(precision, tmp_path, log_entries):
     if precision in FORMATS and precision not in speeds_on(detect_capabilities(CUDA)):
         pytest.skip("the card has no kernels for it")
-    keep_triton_kernels(tmp_path)
+    keep_compiled_code(tmp_path)
     model = with_weights(random_model(MODELS["Qwen3-8B"] | {"num_hidden_layers": 2}, CUDA, precision), {})
     allow_graphs(model, fast_paths=True)
     sampling = Sampling.of(SETTINGS | {"repetition_penalty": 1.1, "suppress_tokens": [3, 4]}, 1000)

@@ -9,12 +9,13 @@ from msgspec.structs import replace
 from benchmarks.memory import cards
 from benchmarks.memory.models import MODELS, SMOLLM2_360M, continued_pretraining_spec
 from benchmarks.throughput.pretraining_estimate import SizedRun
-from gossamer.node.trainer.compiling import keep_triton_kernels
+from gossamer.node.trainer.compiling import keep_compiled_code
 from gossamer.training.devices import pinning
 from gossamer.training.devices.capabilities import detect_capabilities
-from gossamer.training.inner import language_task
+from gossamer.training.inner import batch_runner
 from gossamer.training.models.formats.frozen_linear import FrozenLinear
 from gossamer.training.models.formats.table import FORMATS, speeds_on
+from gossamer.training.models.forward import packed_attention
 from gossamer.training.models.forward.packed_attention import Documents
 from gossamer.training.one_byte.calibration import calibrate
 from gossamer.training.one_byte.subspace import Subspace
@@ -24,7 +25,8 @@ from gossamer.training.spec.models import HuggingFaceSpec, LoraSpec
 from tests.cuda.members import CUDA, host_waits, member_of
 
 QWEN3_1_7B = MODELS["Qwen3-0.6B"] | {"hidden_size": 2048, "intermediate_size": 6144}
-WAITS_PER_MICRO_BATCH_MAX = 8
+WAITS_PER_STEP_MAX = 8
+"""Beyond one for each micro-batch. They read the step's loss, and in fp16 check its gradient."""
 
 
 def fine_tuning(*, has_adapters=True, one_byte=False):
@@ -43,12 +45,13 @@ def test_pretraining(card, tmp_path, log_entries):
     assert member.plan.autocast == ("bf16" if has_bf16 else "fp16" if card.capability >= 70 else None)
     assert member.trainer.compilation.is_on == card.can_compile
     kernels = {entry["kernel"] for entry in log_entries if "kernel" in entry}
-    assert kernels == {"flash_attention" if has_bf16 and not card.is_on_windows else "efficient_attention"}
+    fixed = "flex_attention" if card.is_on_windows else "flash_attention"
+    assert kernels == {fixed if has_bf16 else "efficient_attention"}
 
     train, before = member.trainer.spec.train, host_waits()
     member.trainer.run_slice(1)
     micro_batches = train.accumulate * train.batch / member.plan.rows
-    assert host_waits() - before <= WAITS_PER_MICRO_BATCH_MAX * micro_batches
+    assert host_waits() - before <= micro_batches + WAITS_PER_STEP_MAX
 
 
 def test_fine_tuning_all_weights(card, tmp_path):
@@ -98,17 +101,20 @@ def test_the_teaching_job_chooses_8_bits_and_stays_within_the_card(card, tmp_pat
 
 def test_one_graph_serves_a_layer_for_any_documents(card, tmp_path, monkeypatch):
     if not card.can_compile or card.capability < 80:
-        pytest.skip("it needs FlashAttention and Triton")
+        pytest.skip("it needs Triton, and FlashAttention or FlexAttention")
     config, spec = SMOLLM2_360M | {"num_hidden_layers": 2}, fine_tuning()
     spec = replace(spec, train=replace(spec.train, batch=1, accumulate=1))
     torch._dynamo.utils.counters.clear()
     trainer = member_of(spec, config, tmp_path, base_precision="8bit", compile=True).trainer
     assert not torch._dynamo.utils.counters["graph_break"]
-    counts, build, set_stance = set(), Documents.of, torch.compiler.set_stance
+    counts, lengths_of, set_stance = set(), packed_attention.document_lengths, torch.compiler.set_stance
     monkeypatch.setattr(
-        Documents, "of", lambda lengths, *rest: counts.add(len(lengths)) or build(lengths, *rest)
+        packed_attention, "document_lengths", lambda rows: counts.add(len(found := lengths_of(rows))) or found
     )
     monkeypatch.setattr(torch.compiler, "set_stance", lambda _: set_stance("fail_on_recompile"))
+    assert trainer.run_slice(5).steps == 5
+    assert trainer.graphs.is_on
+    trainer.graphs.turn_off()
     trainer.run_slice(30)
     assert trainer.compilation.is_on
     assert counts >= {1, 2, 3}
@@ -118,7 +124,7 @@ def test_one_graph_serves_a_layer_for_any_documents(card, tmp_path, monkeypatch)
 def test_a_quantized_layer_answers_without_its_decoded_matrix(card, name, tmp_path):
     if name not in speeds_on(detect_capabilities(CUDA)):
         pytest.skip("the card has no kernels for it")
-    keep_triton_kernels(tmp_path)
+    keep_compiled_code(tmp_path)
     plain = torch.nn.Linear(4096, 4096, bias=False, device="meta")
     layer = FrozenLinear.replacing(plain, FORMATS[name]).to_empty(device="cuda")
     token = torch.ones(1, 1, 4096, dtype=torch.float16, device="cuda")
@@ -132,14 +138,14 @@ def test_a_quantized_layer_answers_without_its_decoded_matrix(card, name, tmp_pa
 def test_a_sliding_window_needs_no_dense_mask(card, tmp_path, monkeypatch):
     config = SMOLLM2_360M | {"num_hidden_layers": 2, "sliding_window": 8}
     config |= {"model_type": "mistral", "architectures": ["MistralForCausalLM"]}
-    member, masks, build = member_of(fine_tuning(), config, tmp_path), [], Documents.of
+    member, masks, build = member_of(fine_tuning(), config, tmp_path), [], Documents.__init__
 
-    def counting(lengths, device, dense_mask, window=None):
-        return build(lengths, device, lambda: masks.append(window) or dense_mask(), window)
+    def counting(self, lengths, offsets, row_length, dense_mask, window):
+        build(self, lengths, offsets, row_length, lambda: masks.append(window) or dense_mask(), window)
 
-    monkeypatch.setattr(Documents, "of", counting)
+    monkeypatch.setattr(Documents, "__init__", counting)
     member.train_and_merge()
-    assert set(masks) == (set() if card.capability >= 80 and not card.is_on_windows else {8})
+    assert set(masks) == (set() if card.capability >= 80 else {8})
 
 
 @pytest.mark.parametrize("source", ["ram", "disk"])
@@ -178,15 +184,15 @@ def test_one_byte_mode(tmp_path):
 
 @pytest.mark.parametrize("left_behind", ["weight", "targets"])
 def test_a_tensor_that_is_left_on_the_cpu_fails(tmp_path, monkeypatch, left_behind):
-    member = member_of(fine_tuning(), SMOLLM2_360M | {"num_hidden_layers": 2}, tmp_path)
+    member = member_of(fine_tuning(), SMOLLM2_360M | {"num_hidden_layers": 2}, tmp_path, fast_paths=False)
     task = member.trainer.task
     if left_behind == "weight":
         norm = task.model.model.norm
         norm.weight = torch.nn.Parameter(norm.weight.cpu(), requires_grad=False)
     else:
-        tensors = language_task.packed_batch
+        complete = batch_runner.completed
         monkeypatch.setattr(
-            language_task, "packed_batch", lambda *given: (tensors(*given)[0], tensors(*given)[1].cpu())
+            batch_runner, "completed", lambda batch, **rest: (complete(batch, **rest)[0], batch[1])
         )
     with pytest.raises(RuntimeError, match="same device"):
         member.train_and_merge()

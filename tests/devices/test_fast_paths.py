@@ -12,7 +12,7 @@ from torch.utils._python_dispatch import TorchDispatchMode
 from gossamer.common.errors import GossamerError
 from gossamer.training.devices import agreement
 from gossamer.training.inner import fast_paths
-from gossamer.training.models.forward import fused_layers, packed_attention
+from gossamer.training.models.forward import flex_documents, fused_layers, packed_attention
 from gossamer.training.models.forward.packed_attention import Documents, attention_by_document
 from tests.devices.runs import of_family, relative_error
 from tests.devices.stand_in import NAME
@@ -20,6 +20,7 @@ from tests.training.families import FAMILIES
 from tests.training.streamed_runs import gradient_of, make_run
 
 CPU = torch.device("cpu")
+CUDA_KERNELS = packed_attention.flash_attention, packed_attention.efficient_attention
 
 
 @pytest.fixture(scope="module")
@@ -100,13 +101,13 @@ def test_every_family_has_the_same_gradients(tmp_path, name, log_entries):
 def test_a_sliding_window_needs_no_dense_mask(tmp_path, monkeypatch):
     run = make_run(tmp_path, FAMILIES["Gemma 3, text only"])
     plain, trainer = gradient_of(run.trainer("cpu", fast_paths=False))[1], run.trainer("cpu")
-    windows, build = [], Documents.of
+    windows, build = [], Documents.__init__
 
-    def without_mask(lengths, device, _, window=None):
+    def without_mask(self, lengths, offsets, row_length, _, window):
         windows.append(window)
-        return build(lengths, device, without_a_kernel, window)
+        build(self, lengths, offsets, row_length, without_a_kernel, window)
 
-    monkeypatch.setattr(Documents, "of", without_mask)
+    monkeypatch.setattr(Documents, "__init__", without_mask)
     assert relative_error(gradient_of(trainer)[1], plain) < 1e-4
     assert 4 in windows
 
@@ -185,29 +186,27 @@ def test_the_memory_efficient_kernel_skips_uneven_batches(monkeypatch, lengths, 
     kernel = mock.Mock(wraps=attention_by_document)
     monkeypatch.setattr(packed_attention, "efficient_attention", kernel)
     monkeypatch.setattr(packed_attention, "checked_kernel", lambda *_: kernel)
-    packed_attention._attention(
-        mock.Mock(), None, *torch.ones(3, 1, 2, 48, 4), Documents.of(lengths, CPU, list)
-    )
+    packed_attention._attention(mock.Mock(), None, *torch.ones(3, 1, 2, 48, 4), Documents.of(lengths, CPU))
     assert kernel.call_count == calls
 
 
 def across_documents(query, key, value, documents, scale):
-    return attention_by_document(query, key, value, Documents.of([len(query)], CPU, lambda: None), scale)
+    return attention_by_document(query, key, value, Documents.of([len(query)], CPU), scale)
 
 
 @pytest.mark.parametrize("has_good_kernel", [True, False])
 def test_faulty_attention_kernels_are_skipped(run, monkeypatch, log_entries, has_good_kernel):
     """The two kernels for CUDA are missing on a CPU."""
-    faulty = [*packed_attention.kernels_for(torch.device("cuda")), across_documents]
+    faulty = [*CUDA_KERNELS, across_documents]
     kernels = [*faulty, attention_by_document] if has_good_kernel else faulty
-    monkeypatch.setattr(packed_attention, "kernels_for", lambda _: kernels)
+    monkeypatch.setattr(packed_attention, "kernels_for", lambda *_: kernels)
     assert error_of_fast_paths(run, "cpu") < 1e-4
     reports = [entry for entry in log_entries if "across_documents" in entry]
     assert [entry["log_level"] for entry in reports] == ["info" if has_good_kernel else "warning"]
     assert "differ" in reports[0]["across_documents"]
 
 
-@pytest.mark.parametrize("kernel", packed_attention.kernels_for(torch.device("cuda")))
+@pytest.mark.parametrize("kernel", CUDA_KERNELS)
 def test_the_kernels_for_cuda_accept_their_arguments(kernel):
     if kernel is packed_attention.flash_attention:
         pytest.importorskip("torch.nn.attention.varlen")
@@ -215,8 +214,30 @@ def test_the_kernels_for_cuda_accept_their_arguments(kernel):
     inputs = [
         torch.empty(9, heads, 16, dtype=torch.bfloat16, device=meta).requires_grad_() for heads in (4, 2, 2)
     ]
-    outputs = kernel(*inputs, Documents.of([4, 5], meta, lambda: None), 0.25)
+    outputs = kernel(*inputs, Documents.of([4, 5], meta), 0.25)
     assert (outputs.shape, outputs.requires_grad) == (inputs[0].shape, True)
+
+
+@pytest.mark.parametrize("window", [None, 40, 300])
+@pytest.mark.parametrize("lengths", [[1024], [70, 1, 150, 35, 0, 0], [128, 128, 512, 256], [1] * 64 + [700]])
+def test_flex_attention_visits_exactly_the_blocks_that_hold_visible_pairs(lengths, window):
+    offsets, tokens = Documents.of(lengths, CPU).offsets, torch.arange(1024)
+    mask = flex_documents.block_mask(flex_documents.first_visible(offsets, 1024, window))
+    parts = [*lengths, 1024 - sum(lengths)]
+    visible = torch.block_diag(*(packed_attention._visible(each, window) for each in parts))
+    assert torch.equal(mask.mask_mod(0, 0, tokens[:, None], tokens), visible)
+
+    def listed(name):
+        counts, indices = (getattr(mask, f"{name}_{part}")[0, 0] for part in ("num_blocks", "indices"))
+        return torch.zeros(8, 8, dtype=torch.bool).scatter(
+            1, indices.long(), torch.arange(8) < counts[:, None]
+        )
+
+    blocks = visible.view(8, 128, 8, 128).transpose(1, 2).flatten(2)
+    assert torch.equal(listed("full_kv"), blocks.all(2))
+    assert torch.equal(listed("kv"), blocks.any(2) & ~blocks.all(2))
+    assert torch.equal(listed("full_q").T, listed("full_kv"))
+    assert torch.equal(listed("q").T, listed("kv"))
 
 
 def test_a_model_that_computes_with_its_mask_keeps_it(run, monkeypatch, log_entries):

@@ -5,6 +5,7 @@ import inspect
 from collections import OrderedDict
 from collections.abc import Collection, Mapping
 from functools import partial
+from itertools import islice
 from typing import Any
 
 import numpy as np
@@ -13,10 +14,12 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor, nn
 
-from gossamer.training.chat.graph import PassGraph, suits_graph
+from gossamer.training.chat.graph import PassGraph, Twin, suits_graph
 from gossamer.training.data.batches.windows import on_device
 from gossamer.training.devices.allocator import spare_memory
+from gossamer.training.devices.graphs import release_graphs
 from gossamer.training.models.adapters import lora
+from gossamer.training.models.adapters.random_adapters import random_adapters
 from gossamer.training.models.streaming.loading import stream_of
 
 type Tokens = NDArray[np.int64]
@@ -27,6 +30,8 @@ PLAIN_ROWS, ROWS_MULTIPLE, ROWS_MAX = 40, 8, 256
 MEMORY_SHARE = 0.75
 """The rest of the free memory is for the evaluations and merges between two passes."""
 LOGITS_COPIES = 8
+PERTURBED_ADAPTERS = 16
+"""A graph is tested with random values in this many adapters, which are those of about two layers."""
 CHECKED_ROWS = 2
 MOVED_MAX, ROUNDED_MOVED_MAX = 0.01, 0.5
 """The probability that a cache may move to other tokens, in fp32 and otherwise."""
@@ -109,17 +114,19 @@ class Decoder:
         If later calls may extend the rows to ``length_max``, a GPU prepares a graph. Call ``release`` after them.
         """
         (cache, start), length = self._take_cache(tokens_BT), tokens_BT.shape[1]
-        new_BT = on_device(tokens_BT[:, start:].copy(), self.device)
+        new_BT = tokens_BT[:, start:].copy()
         if not start:
             self._graph = None
+            release_graphs(self.device)
             if length_max - length >= GRAPH_PASSES_MIN and suits_graph(self.model, self.device):
                 capacity = min(length_max, length + GRAPH_PASSES_MAX)
-                self._graph = PassGraph.of(self.model, self._forward, new_BT[:, :1], capacity)
+                first_B1 = on_device(new_BT[:, :1].copy(), self.device)
+                self._graph = PassGraph.of(self.model, self._forward, first_B1, capacity, self._perturbed)
                 cache = self._graph.cache if self._graph else None
         if start and self._graph:
-            logits_BV = self._graph.next_logits(new_BT)
+            logits_BV = self._graph.next_logits(torch.from_numpy(new_BT))
         else:
-            logits_BV, cache = self._forward(new_BT, cache, start)
+            logits_BV, cache = self._forward(on_device(new_BT, self.device), cache, start)
             if start and not self._cache_agrees(logits_BV, tokens_BT):
                 return self.next_logits(tokens_BT)
         self._cache, self._cached_BT = cache, tokens_BT
@@ -143,6 +150,7 @@ class Decoder:
         """Return how many texts of ``length`` to write at once. A graph's pass takes little longer for many."""
         if not suits_graph(self.model, self.device):
             return PLAIN_ROWS
+        release_graphs(self.device)
         logits_1V, cache = self._forward(torch.zeros(1, 1, dtype=torch.long, device=self.device), None)
         token_bytes = sum(
             each.keys.nbytes + each.values.nbytes for each in cache.layers if each.keys is not None
@@ -169,6 +177,11 @@ class Decoder:
                 fix="update transformers",
             )
         return _cache_verdicts[kind]
+
+    def _perturbed(self) -> Twin | None:
+        """Adapters begin at zero. They are changed in a copy, because other threads may be reading them."""
+        weights = dict(islice(random_adapters(self.model), PERTURBED_ADAPTERS))
+        return ((twin := with_weights(self.model, weights)), Decoder(twin)._forward) if weights else None
 
     def _take_cache(self, tokens_BT: Tokens) -> tuple[Any, int]:
         """Return the reusable cache and its length, and forget it, so an interrupted pass leaves none half written."""

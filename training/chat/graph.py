@@ -1,32 +1,32 @@
 """Records a pass over one token of each row as a CUDA graph, which the host launches with a single call.
 
-No other thread may wait for the whole GPU during a recording. Shape suffixes: B rows, T tokens, V vocabulary.
+Shape suffixes: B rows, T tokens, V vocabulary.
 """
 
 from collections.abc import Callable
 from contextlib import suppress
-from functools import cache, partial
+from functools import partial
 from typing import Any
 
 import structlog
 import torch
 from torch import Tensor
-from torch.utils._python_dispatch import TorchDispatchMode
-from torch.utils._pytree import tree_leaves
 
-from gossamer.training.devices import agreement
+from gossamer.training.data.batches.windows import uploaded
+from gossamer.training.devices import agreement, graphs
+from gossamer.training.models.definition.host_tables import given_rows, host_tables, rows_of
 from gossamer.training.models.formats.frozen_linear import rounds_inputs
 from gossamer.training.models.huggingface import libraries
 from gossamer.training.models.streaming.loading import stream_of
 
-DEVICES = ("cuda",)
 PROBE_TOKENS = 8
-DEPTH_SLACK, ROUNDED_INPUTS_SLACK = 3.0, 10.0
 
-log, aten = structlog.get_logger(), torch.ops.aten
+log = structlog.get_logger()
 
 type Forward = Callable[[Tensor, Any], tuple[Tensor, Any]]
 """Maps tokens (B, T) and a cache to the next logits (B, V) and the cache."""
+
+type Twin = tuple[Any, Forward]
 
 _verdicts: dict[tuple[object, ...], bool] = {}
 """Whether the graphs of a kind of model, with a number of rows, have passed their self-test."""
@@ -40,7 +40,7 @@ def allow_graphs(model: Any, fast_paths: bool, memory_bytes_max: int = 0) -> Non
 def suits_graph(model: Any, device: torch.device) -> bool:
     """Streamed layers move, and recurrent or compressed states are not kept in place."""
     is_streamed = (stream := stream_of(model)) is not None and stream.streamed
-    if device.type in DEVICES and vars(model).get("graph_memory") and not is_streamed:
+    if device.type in graphs.DEVICES and vars(model).get("graph_memory") and not is_streamed:
         with suppress(AttributeError, KeyError):  # transformers has no such cache for the model.
             kinds = {type(each).__name__ for each in libraries()[0].StaticCache(model.config, 1).layers}
             return kinds <= {"StaticLayer", "StaticSlidingWindowLayer", "DummyLayer"}
@@ -59,44 +59,67 @@ class PassGraph:
             for each in self.cache.layers
         ]
         self._model, self._forward, self._tokens_B1 = model, forward, tokens_B1
+        self._tables = host_tables(model)
+        self._rows = [each.to(tokens_B1.device) for each in rows_of(self._tables, tokens_B1.cpu())]
         self._parameters = list(model.parameters())
         self._addresses = [each.data_ptr() for each in self._parameters]
 
     @classmethod
-    def of(cls, model: Any, forward: Forward, tokens_B1: Tensor, capacity: int) -> PassGraph | None:
-        """Return a graph with an empty cache, or None if it cannot be trusted. Running out of memory is raised."""
+    def of(
+        cls,
+        model: Any,
+        forward: Forward,
+        tokens_B1: Tensor,
+        capacity: int,
+        perturbed: Callable[[], Twin | None],
+    ) -> PassGraph | None:
+        """Return a graph with an empty cache, or None if it cannot be trusted. Running out of memory is raised.
+
+        The self-test uses ``perturbed``, a copy of the model with random adapters, if it has any.
+        """
         dtypes = frozenset(each.dtype for each in model.parameters())
-        kind = model.config.to_json_string(), dtypes, tokens_B1.device, len(tokens_B1)
+        are_off = any(getattr(each, "disable_adapters", None) is True for each in model.modules())
+        kind = model.config.to_json_string(), dtypes, tokens_B1.device, len(tokens_B1), are_off
         if (verdict := _verdicts.get(kind)) is False:
             return None
+
+        def attempt() -> str | None:
+            twin = None if verdict else perturbed()
+            if twin and (reason := cls(*twin, tokens_B1.clone(), capacity)._recorded()._disagreement()):
+                return reason
+            graph._recorded()
+            return None if verdict or twin else graph._disagreement()
+
         with torch.inference_mode(False), torch.no_grad():  # Inference mode would hide operators.
             graph = cls(model, forward, tokens_B1.clone(), capacity)
-            try:
-                reason = graph._record() or (None if verdict else graph._disagreement())
-            except Exception as error:  # A kernel that cannot be recorded can raise anything.
-                reason = agreement.reason_of(error)
+            reason, is_fault = graphs.failure_of(attempt)
             graph.cache.reset()
         if reason:
-            log.info("this model generates text without a CUDA graph, which is slower", reason=reason)
+            report = log.warning if is_fault else log.info
+            report("this model generates text without a CUDA graph, which is slower", reason=reason)
         _verdicts[kind] = not reason
         return None if reason else graph
 
     def next_logits(self, tokens_B1: Tensor) -> Tensor:
-        """The result is valid until the next pass."""
-        if self._addresses != [each.data_ptr() for each in self._parameters]:  # Streamed, or converted.
-            return self._forward(tokens_B1, self.cache)[0]
-        self._tokens_B1.copy_(tokens_B1)
-        return self._replay()
+        """The tokens are on the host. The result is valid until the next pass."""
+        given = [tokens_B1, *rows_of(self._tables, tokens_B1)]
+        for buffer, values in zip([self._tokens_B1, *self._rows], given, strict=True):
+            buffer.copy_(uploaded(values, buffer.device))
+        is_in_place = self._addresses == [
+            each.data_ptr() for each in self._parameters
+        ]  # Not streamed or converted.
+        return self._replay() if is_in_place else self._pass()
 
-    def _record(self) -> str | None:
-        forward = partial(self._forward, self._tokens_B1, self.cache)
-        forward()  # This allocates the cache, and tunes kernels.
-        with HostUses(self._tokens_B1.device) as uses:  # A failed recording may leave PyTorch's state broken.
-            forward()
-        if uses.operators:
-            return f"it needs the host for {uses.operators[0]}"
-        self._replay = recorded(lambda: forward()[0], self._tokens_B1.device)
-        return None
+    def _pass(self) -> Tensor:
+        with given_rows(self._tables, self._tokens_B1, self._rows):
+            return self._forward(self._tokens_B1, self.cache)[0]
+
+    def _recorded(self) -> PassGraph:
+        device = self._tokens_B1.device
+        self._pass()  # This allocates the cache.
+        graphs.rehearsed(self._pass, device)
+        self._replay = graphs.recorded(self._pass, device, graphs.new_pool())
+        return self
 
     def _disagreement(self) -> str | None:
         """Compare a later position than the recorded one with a plain pass on this cache, and on none."""
@@ -108,51 +131,9 @@ class PassGraph:
             self._forward(tokens_BT[:, :-1], self.cache)
             return [last_pass(tokens_BT[:, -1:]).clone()]
 
-        logits, is_rounded = ending_with(self.next_logits), rounds_inputs(self._model)
+        logits = ending_with(lambda tokens_B1: self.next_logits(tokens_B1.cpu()))
+        dtype, slack = agreement.for_model(weight.dtype, rounds_inputs(self._model))
         cached = partial(ending_with, lambda tokens_B1: self._forward(tokens_B1, self.cache)[0])
         return agreement.disagreement(lambda: logits, cached, weight.dtype) or agreement.disagreement(
-            lambda: logits,
-            lambda: self._forward(tokens_BT, None)[:1],
-            torch.bfloat16 if is_rounded else weight.dtype,
-            slack=ROUNDED_INPUTS_SLACK if is_rounded else DEPTH_SLACK,
+            lambda: logits, lambda: self._forward(tokens_BT, None)[:1], dtype, slack=slack
         )
-
-
-def recorded(work: Callable[[], Tensor], device: torch.device) -> Callable[[], Tensor]:
-    graph, stream = torch.cuda.CUDAGraph(), _side_stream(device)
-    torch.cuda.synchronize(device)
-    with torch.cuda.stream(stream):  # This restores the stream even if the recording fails.
-        work()  # The libraries prepare for each stream at its first use.
-        with torch.cuda.graph(graph, stream=stream, capture_error_mode="thread_local"):
-            result = work()
-    return lambda: graph.replay() or result  # type: ignore[func-returns-value]
-
-
-@cache
-def _side_stream(device: torch.device) -> torch.cuda.Stream:
-    return torch.cuda.Stream(device)  # type: ignore[no-untyped-call]
-
-
-class HostUses(TorchDispatchMode):
-    """Lists the ``operators`` of this thread that read values from ``device``, or send some to it."""
-
-    def __init__(self, device: torch.device) -> None:
-        super().__init__()  # type: ignore[no-untyped-call]
-        self.operators: list[str] = []
-        self._device = device
-
-    def __torch_dispatch__(self, operator: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
-        result = operator(*args, **(kwargs or {}))
-        tensors = [each for each in tree_leaves((args, kwargs, result)) if isinstance(each, Tensor)]
-        is_copy = operator.overloadpacket in (aten._to_copy, aten.copy_)
-        uses_host = any(each.device != self._device and (each.dim() or is_copy) for each in tensors)
-        if operator.overloadpacket is aten.index:
-            uses_host |= any(each.dtype == torch.bool for each in args[1] if each is not None)
-        else:
-            uses_host |= bool(
-                {torch.Tag.data_dependent_output, torch.Tag.dynamic_output_shape} & {*operator.tags}
-            )
-        uses_host |= operator.overloadpacket is aten.lift_fresh
-        if uses_host and any(each.device == self._device for each in tensors):
-            self.operators.append(str(operator))
-        return result

@@ -11,6 +11,10 @@ from gossamer.training.devices.selection import DeviceError
 
 TOLERANCES = {torch.float32: 1e-3, torch.float16: 1e-2, torch.bfloat16: 4e-2}
 """Relative errors, by the dtype of the computation. Rounding gives a fifth of these at most, and a fault far more."""
+DEPTH_SLACK = 3.0
+"""Rounding errors add up over several products, which get this multiple of the tolerance for one."""
+ROUNDED_LAYER_SLACK, ROUNDED_MODEL_SLACK = 5.0, 10.0
+"""The same for bf16, if the smallest change can move an input by a step of INT8, or send a token to another expert."""
 
 type Computation = Callable[[], Sequence[Tensor]]
 
@@ -23,11 +27,21 @@ def disagreement(
         pairs = [
             (ours.cpu().float(), theirs.cpu().float()) for ours, theirs in zip(fast(), plain(), strict=True)
         ]
-        errors = [float((ours - theirs).norm() / theirs.norm()) for ours, theirs in pairs]
+        errors = [float((ours - theirs).norm() / theirs.norm().clamp(min=1e-30)) for ours, theirs in pairs]
     except Exception as error:  # A missing or faulty kernel can raise anything.
         return reason_of(error)
     wrong = [error for error in errors if not error <= slack * TOLERANCES[dtype]]
     return f"its results differ by {wrong[0]:.1%}" if wrong else None
+
+
+def for_layer(dtype: torch.dtype, is_rounded: bool) -> tuple[torch.dtype, float]:
+    """Return the dtype and the slack for results that have passed through one decoder layer."""
+    return (torch.bfloat16, ROUNDED_LAYER_SLACK) if is_rounded else (dtype, DEPTH_SLACK)
+
+
+def for_model(dtype: torch.dtype, is_rounded: bool) -> tuple[torch.dtype, float]:
+    """Return the dtype and the slack for results that have passed through all layers."""
+    return (torch.bfloat16, ROUNDED_MODEL_SLACK) if is_rounded else (dtype, DEPTH_SLACK)
 
 
 def reason_of(error: Exception) -> str:

@@ -9,6 +9,7 @@ import shutil
 import sys
 import sysconfig
 from pathlib import Path
+from typing import Any
 
 import msgspec
 import torch
@@ -18,6 +19,8 @@ CAPABILITY_MIN = (7, 0)
 FP_FUSION = "TRITON_DEFAULT_FP_FUSION", "1"
 """This is the default, but Triton 3.9 warns if the variable is unset."""
 ZIG_CC = Path(sys.executable).with_name("gossamer-cc")
+OPTIONS: dict[str, Any] = {"compile_threads": 1}
+"""Those of ``torch.compile``. A pool of workers would hold gigabytes of memory."""
 
 
 class CompilerObstacle(msgspec.Struct, frozen=True):

@@ -12,14 +12,18 @@ from torch import Tensor, nn
 from gossamer.common.out_of_memory import is_out_of_memory
 from gossamer.training.data.batches.windows import Batch
 from gossamer.training.devices.agreement import reason_of
+from gossamer.training.devices.graphs import Graphs, NeedsHost, failure_of
 from gossamer.training.inner.checks.device_check import check_embeddings
 from gossamer.training.inner.checks.head_check import check_head
+from gossamer.training.inner.checks.pass_check import Trial
 from gossamer.training.inner.compilation import Compilation
-from gossamer.training.inner.execution import micro_batches, rows_in
+from gossamer.training.inner.execution import completed, micro_batches, rows_in
 from gossamer.training.inner.fast_paths import checked_fast_paths
+from gossamer.training.inner.half_adapters import HalfAdapters
 from gossamer.training.inner.memory.memory_plan import MemoryPlan
 from gossamer.training.inner.model_changes import ModelChanges
-from gossamer.training.inner.precision import MixedPrecision
+from gossamer.training.inner.precision import HALF_DTYPES, MixedPrecision
+from gossamer.training.models.formats.frozen_linear import share_roundings
 from gossamer.training.models.streaming.layer_stream import using_weights
 from gossamer.training.models.streaming.loading import stream_of
 from gossamer.training.models.streaming.self_test import check_streaming
@@ -51,6 +55,12 @@ class BatchRunner:
         self._precision = precision
         self._changes = ModelChanges(model)
         self.compilation = Compilation(self._changes)
+        self._device = precision.device
+        self.graphs = Graphs(self._device, plan.update_bytes if plan else 0)
+        self._keeps_graphs = bool(plan and plan.keeps_graphs)
+        self._context = 0
+        self._half_adapters: HalfAdapters | None = None
+        self._last_pass: torch.cuda.Event | None = None
         self._stream = stream_of(model)
         self._passes = None if self._stream is None else SharedPasses(model, self._stream)
         self._has_passed_self_test = False
@@ -79,6 +89,42 @@ class BatchRunner:
         self._changes.fused = self.within_memory(partial(checked_fast_paths, self._model, self._precision))
         self._changes.apply()
         self.within_memory(self._check_streaming)
+        if any(each.name == "adapters" for each in self._changes.fused):
+            self._half_adapters = HalfAdapters(self._model)
+            share_roundings(self._model)
+
+    def start_graphs(self, trial: Trial, context: int, *, only_if_faster: bool) -> tuple[str | None, bool]:
+        """Train through graphs from now on, or return why not and whether that is a fault."""
+
+        def switch(is_on: bool) -> None:
+            """The plain passes need the memory of the graphs."""
+            self.graphs.is_on = is_on
+            if is_on:
+                trial.trace()
+            else:
+                self.graphs.release()
+
+        def check() -> str | None:
+            switch(True)
+            return trial.disagreement(switch, has_same_kernels=True)
+
+        self._context = context
+        try:
+            reason, is_fault = failure_of(check)
+            reason = reason or (trial.slowness(switch) if only_if_faster else None)
+        finally:
+            switch(False)
+        if self.graphs.has_run_out:
+            reason, is_fault = "they do not fit into memory", True
+        self.graphs.is_on = reason is None
+        return reason, is_fault
+
+    def with_fixed_weights(self) -> contextlib.AbstractContextManager[None]:
+        """Surround calls of ``train`` between which the weights stay the same. Graphs need this."""
+        if self._half_adapters is None:
+            return contextlib.nullcontext()
+        half = None if self.is_streaming else self._precision.dtype
+        return self._half_adapters.in_use(HALF_DTYPES[half] if half else None)
 
     def split(
         self, batches: Iterable[Batch], rows_per_sequence: Callable[[Batch], int] = lambda _: 1
@@ -98,9 +144,19 @@ class BatchRunner:
     def train[T](self, batches: Iterable[Batch], work: Callable[[Batch], T]) -> list[T]:
         """Return ``work`` for each micro-batch. It must call the model once, and run the backward pass."""
         self._check_base_files()
-        results = self._run(batches, self.rows, work, self._precision.autocast)
+        context = self._context if self.graphs.is_on else 0
+        results = self._run(batches, self.rows, work, self._precision.autocast, context)
         self._check_base_files()
+        self._wait_for_last_pass()
         return results
+
+    def _wait_for_last_pass(self) -> None:
+        """Stay one micro-batch ahead of a GPU. A command would otherwise have to wait for the rest of the step."""
+        if self._device.type == "cuda":
+            last, self._last_pass = self._last_pass, torch.cuda.Event(blocking=True)  # type: ignore[no-untyped-call]
+            self._last_pass.record(torch.cuda.current_stream(self._device))
+            if last:
+                last.synchronize()
 
     def train_whole(self, batch: Batch, work: Callable[[Batch], object]) -> None:
         """Like ``train``, but never split ``batch``."""
@@ -121,24 +177,28 @@ class BatchRunner:
     def within_memory[T](self, attempt: Callable[[], T], *, is_evaluation: bool = False) -> T:
         """Repeat ``attempt`` with less memory for as long as it runs out, and there is a way to use less.
 
-        After any other error, a compiled step is repeated eagerly.
+        After any other error, a step is repeated without graphs, and then without compilation.
         """
+        if is_evaluation and not self._keeps_graphs:
+            self.graphs.release()
+            if self._half_adapters:
+                self._half_adapters.release()
         while True:
             try:
                 self._self_test_once()
                 return attempt()
-            except (RuntimeError, MemoryError) as error:
+            except (RuntimeError, MemoryError, NeedsHost) as error:
                 if not is_out_of_memory(error):
-                    if is_evaluation or not self.compilation.is_on:
+                    if is_evaluation or not self._take_slower_path(error):
                         raise
-                    self.compilation.is_on = False
-                    log.warning(
-                        "a compiled step failed: training without torch.compile", reason=reason_of(error)
-                    )
                     continue
                 # The traceback holds the tensors of the failed attempt, and the next line may need memory.
                 failure = error.with_traceback(None)
             gc.collect()
+            if self.graphs.release() and is_evaluation:
+                self._keeps_graphs = False
+                return self.within_memory(attempt, is_evaluation=True)
+            self.graphs.forget()
             if not (
                 self._shrink_micro_batches(is_evaluation)
                 or (not is_evaluation and self._checkpoint_more())
@@ -147,16 +207,34 @@ class BatchRunner:
             ):
                 raise failure
 
+    def _take_slower_path(self, error: Exception) -> bool:
+        if self.graphs.is_on:
+            self.graphs.turn_off()
+            log.warning("a recorded step failed: training without CUDA graphs", reason=reason_of(error))
+        elif self.compilation.is_on:
+            self.compilation.is_on = False
+            log.warning("a compiled step failed: training without torch.compile", reason=reason_of(error))
+        else:
+            return False
+        return True
+
     def _run[T](
-        self, batches: Iterable[Batch], rows: int | None, work: Callable[[Batch], T], autocast: Autocast
+        self,
+        batches: Iterable[Batch],
+        rows: int | None,
+        work: Callable[[Batch], T],
+        autocast: Autocast,
+        context: int = 0,
     ) -> list[T]:
+        complete = partial(completed, model=self._model, device=self._device, context=context)
         parts = (part for batch in batches for part in micro_batches(batch, rows))
         if self._passes is None or not self.is_streaming:
-            return [work(part) for part in parts]
+            return [work(complete(part)) for part in parts]
         results: list[T] = []
         for group in _passes_of(parts, self._pass_rows):
-            with self._passes.sharing([inputs for inputs, _ in group], autocast):
-                results += [work(part) for part in group]
+            ready = list(map(complete, group))
+            with self._passes.sharing([inputs for inputs, _ in ready], autocast):
+                results += [work(part) for part in ready]
         return results
 
     def _check_base_files(self) -> None:
@@ -207,6 +285,7 @@ class BatchRunner:
             return False
         self.has_changed = True
         self.compilation.is_on = False
+        self.graphs.turn_off()
         streamed = f"{len(self._stream.streamed)} of {len(self._stream.layers)}"
         log.warning("out of memory: streaming more of the base model's layers", streamed=streamed)
         return True

@@ -8,9 +8,8 @@ from typing import Any, Literal, NamedTuple
 
 import numpy as np
 import torch
-from numpy.typing import NDArray
 
-from gossamer.training.data.batches.windows import IGNORE_INDEX, Batch, on_device
+from gossamer.training.data.batches.windows import IGNORE_INDEX, Batch
 from gossamer.training.data.evaluation.pairs import stored_pairs
 from gossamer.training.data.evaluation.sample import validation_texts
 from gossamer.training.data.loading.location import DataLocation
@@ -32,9 +31,6 @@ from gossamer.training.tokens.tokenization import ModelEncoder
 
 EVALUATION_LOGITS = 1 << 25
 """Limit on the logits of one evaluation forward pass, in elements (128 MiB)."""
-
-SPARSE_LOGITS_BELOW = 0.875
-"""If a smaller fraction of a batch's tokens is in the loss mask, logits are computed only for those tokens."""
 
 SAMPLED_SEQUENCES = 64
 """The number of sequences that are searched for untrained tokens, and for the style of the answers."""
@@ -198,18 +194,13 @@ class LanguageTask(TunedModel):
         return [added[number].content for number in sorted(self.base_rows().untrained(inputs, targets))]
 
     def as_batch(self, packed: PackedSequences) -> Batch:
-        return packed_batch(packed, self.device)
+        return packed_batch(packed)
 
 
-def packed_batch(packed: PackedSequences, device: torch.device) -> Batch:
+def packed_batch(packed: PackedSequences) -> Batch:
     """The targets may have a third axis, as those of the replay do."""
-    mask = _rounded_up(np.atleast_3d(packed.targets)[..., 0] != IGNORE_INDEX, shape_multiple(device))
-    targets, indices = packed.targets, None
-    if mask.mean() < SPARSE_LOGITS_BELOW or targets.ndim == 3:
-        targets = targets[mask]
-        indices = on_device(mask.ravel().nonzero()[0], device)
-    tokens, positions = (on_device(part, device).long() for part in packed[:2])
-    return PackedInputs(tokens, positions, indices), on_device(targets, device)
+    tokens, positions, targets = map(torch.from_numpy, packed)
+    return PackedInputs(tokens.long(), positions.long()), targets
 
 
 def _sampled_documents(sequences: Any) -> Iterator[list[int]]:
@@ -221,13 +212,6 @@ def _sampled_documents(sequences: Any) -> Iterator[list[int]]:
 def source_of(data: Any) -> Literal["stdlib", "text", "jsonl"]:
     source: Literal["stdlib", "text", "jsonl"] = data.__struct_config__.tag
     return source
-
-
-def _rounded_up(mask: NDArray[np.bool_], multiple: int) -> NDArray[np.bool_]:
-    """Select further tokens until each row has a multiple of ``multiple``, or all. Their targets are ignored."""
-    missing = -mask.sum(1, keepdims=True) % multiple
-    rounded: NDArray[np.bool_] = mask | ((~mask).cumsum(1) <= missing)
-    return rounded
 
 
 def first_rows(batches: list[PackedSequences], share: float) -> Iterator[PackedSequences]:

@@ -74,12 +74,12 @@ def accumulate_gradient(
 ) -> Tensor:
     """Add the gradient of the summed loss over ``divisor`` to the parameters', and return the undivided loss.
 
-    ``loss_of`` is ``summed_loss`` or its compiled form.
+    ``loss_of`` is ``summed_loss`` or its compiled form. In fp16, ``divisor`` must include the loss scale.
     """
     inputs, targets = batch
 
     def backward(loss: Tensor) -> Tensor:
-        precision.scaled(loss / divisor).backward()  # type: ignore[no-untyped-call]
+        (loss / divisor).backward()  # type: ignore[no-untyped-call]
         return loss.detach()
 
     def autocast(call: Callable[[Any], Tensor], argument: Any) -> Tensor:

@@ -50,6 +50,7 @@ class ModelChanges:
 
 
 def _checkpointed(forward: Forward, *args: Any, **kwargs: Any) -> Any:
+    """No model has dropout, and a graph could not restore the random state."""
     if not torch.is_grad_enabled():
         return forward(*args, **kwargs)
-    return checkpoint(forward, *args, use_reentrant=False, **kwargs)
+    return checkpoint(forward, *args, use_reentrant=False, preserve_rng_state=False, **kwargs)

@@ -6,8 +6,9 @@ from typing import Protocol
 import torch
 from torch import Tensor, nn
 
-from gossamer.training.data.batches.windows import IGNORE_INDEX, Batch
+from gossamer.training.data.batches.windows import IGNORE_INDEX, Batch, uploaded
 from gossamer.training.inner.batch_runner import BatchRunner
+from gossamer.training.inner.execution import is_replayed
 from gossamer.training.inner.loss import accumulate_gradient
 from gossamer.training.inner.open_step import OpenStep
 from gossamer.training.inner.precision import MixedPrecision
@@ -24,7 +25,7 @@ class Objective(Protocol):
         """Return micro-batches that fit into memory, in the groups to pass to ``accumulate``."""
 
     def accumulate(self, gradient: Tensor, batches: Sequence[Batch], step: OpenStep) -> list[Tensor]:
-        """Add some micro-batches of ``step`` to the flat ``gradient``, and return their summed losses."""
+        """Add some micro-batches of ``step`` to the flat ``gradient``, and return the losses that count."""
 
     def finish(self, gradient: Tensor, step: OpenStep) -> Tensor:
         """Complete ``gradient`` after the last micro-batch, and return the summed loss."""
@@ -48,17 +49,22 @@ class MeanLoss:
 
     def accumulate(self, gradient: Tensor, batches: Sequence[Batch], step: OpenStep) -> list[Tensor]:
         def backward(batch: Batch) -> Tensor:
-            is_replayed = any(batch is each for each in step.replayed)
-            return self.backward(batch, step.divisor / budget.WEIGHT if is_replayed else step.divisor)
+            return self.backward(batch, step.divisor / (budget.WEIGHT if is_replayed(batch) else 1))
 
-        return self._runner.train(batches, backward)
+        losses = self._runner.train(batches, backward)
+        return [loss for loss, batch in zip(losses, batches, strict=True) if not is_replayed(batch)]
 
     def backward(self, batch: Batch, divisor: Tensor) -> Tensor:
         """Accumulate the gradient of the summed loss divided by ``divisor``, and return the undivided loss."""
+        scaled = uploaded(divisor / self._precision.scaled(torch.ones(())), batch[1].device)
+        # Leaving fp16 replaces weights, so the dtype also selects the graph.
+        return self._runner.graphs.run(self._pass, batch, scaled, self._precision.dtype)
+
+    def _pass(self, batch: Batch, divisor: Tensor, _dtype: str | None) -> Tensor:
         loss_of = self._runner.compilation.summed_loss
         return accumulate_gradient(self._model, loss_of, batch, self._precision, divisor)
 
     def finish(self, gradient: Tensor, step: OpenStep) -> Tensor:
         if len(step.batches) > 1:
-            gradient.mul_(step.divisor / step.target_counts.sum().clamp(min=1))
-        return sum(step.losses[len(step.replayed) :], gradient.new_zeros(()))
+            gradient.mul_(float(step.divisor / step.target_counts.sum().clamp(min=1)))
+        return sum(step.losses, gradient.new_zeros(()))

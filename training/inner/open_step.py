@@ -23,7 +23,7 @@ class OpenUpdate:
 class OpenStep:
     batches: Sequence[Batch]
     target_counts: Tensor
-    """The number of targets in each batch, or whatever else the objective counts."""
+    """The number of targets in each batch, or whatever else the objective counts. It is on the host."""
     reading: ReadingState | None
     """The place in the data before the step."""
     rate: float

@@ -132,24 +132,24 @@ class AdamW:
             self._groups += group.in_pieces() if self._place.is_host else [group]
 
     def take_step(self, rate: float, gain: float = 1.0) -> None:
-        for group in self._groups:
-            with self._place.on_device([*group.mean, *group.square]) as moments:
-                adamw(
-                    group.live,
-                    group.gradient,
-                    list(moments[: len(group.mean)]),
-                    list(moments[len(group.mean) :]),
-                    [],
-                    group.steps,
-                    fused=True,
-                    amsgrad=False,
-                    beta1=scaled_momentum(self._spec.beta1, gain),
-                    beta2=self._spec.beta2,
-                    lr=min(group.settings.rate_factor * rate, group.settings.rate_max),
-                    weight_decay=group.settings.weight_decay,
-                    eps=EPSILON,
-                    maximize=False,
-                )
+        states = [[*group.mean, *group.square] for group in self._groups]
+        for moments, group in zip(self._place.visits(states), self._groups, strict=True):
+            adamw(
+                group.live,
+                group.gradient,
+                list(moments[: len(group.mean)]),
+                list(moments[len(group.mean) :]),
+                [],
+                group.steps,
+                fused=True,
+                amsgrad=False,
+                beta1=scaled_momentum(self._spec.beta1, gain),
+                beta2=self._spec.beta2,
+                lr=min(group.settings.rate_factor * rate, group.settings.rate_max),
+                weight_decay=group.settings.weight_decay,
+                eps=EPSILON,
+                maximize=False,
+            )
         self._place.settle()
 
     def resume(self, step: int) -> None:

@@ -13,7 +13,7 @@ from typing import Literal
 import torch
 
 from gossamer.training.devices.capabilities import DeviceCapabilities
-from gossamer.training.inner.memory.memory_estimate import host_memory_needed, memory_needed
+from gossamer.training.inner.memory.memory_estimate import host_memory_needed, memory_needed, update_bytes
 from gossamer.training.inner.memory.memory_plan import (
     FitError,
     MemoryPlan,
@@ -85,6 +85,9 @@ def plan_memory(
     plan = _first_that_fits(machine, workload, preferences)
     if plan is None:
         raise _too_large(machine, workload, preferences)
+    if plan.records:
+        keeps_graphs = _fits(machine, workload, replace(plan, keeps_graphs=True))
+        plan = replace(plan, update_bytes=update_bytes(workload, plan), keeps_graphs=keeps_graphs)
     return replace(plan, summary=_summary(machine, workload, plan))
 
 
@@ -110,7 +113,8 @@ def _first_that_fits(
     def best(forms: Sequence[MemoryPlan]) -> MemoryPlan:
         """Fill the first form, with the optimizer's state wherever that makes a step faster."""
         first = forms[0].base_dtype, forms[0].stream_from
-        places = (each for each in forms if (each.base_dtype, each.stream_from) == first)
+        places = [each for each in forms if (each.base_dtype, each.stream_from) == first]
+        places = [each for each in places if each.records] or places
         return min((_fill(machine, workload, each, preferences) for each in places), key=seconds)
 
     def seconds(plan: MemoryPlan) -> float:
@@ -161,7 +165,9 @@ def _candidates(
         sources = ["ram" if preferences.base_streaming == "ram" else "disk"]
     else:
         for draft in drafts:
-            yield replace(draft, checkpoint_activations=can_checkpoint)
+            least = replace(draft, checkpoint_activations=can_checkpoint)
+            # The memory of graphs is not worth a coarser format, or streaming.
+            yield replace(least, records=least.records and _fits(machine, workload, least))
         if workload.frozen and workload.layers and preferences.base_streaming == "auto" and can_checkpoint:
             sources = ["disk"] if machine.shares_system_memory else ["ram", "disk"]
     if "bf16" in dtypes:  # Converting to fp32 would only double the transfers.
@@ -170,7 +176,9 @@ def _candidates(
         for draft in drafts:
             # From disk, quantizing would be repeated in every pass, and would not shorten the reads.
             if source == "ram" or not draft.is_quantized or len(dtypes) == 1:
-                yield replace(draft, checkpoint_activations=True, stream_from=source, pass_rows=1)
+                yield replace(
+                    draft, checkpoint_activations=True, stream_from=source, pass_rows=1, records=False
+                )
 
 
 def _base_dtypes(
@@ -217,7 +225,13 @@ def _draft(
         fast_paths=preferences.fast_paths,
         forward_only=preferences.forward_only,
         device=machine.device,
+        records=machine.device == "cuda" and preferences.fast_paths and _has_fixed_shapes(workload),
     )
+
+
+def _has_fixed_shapes(workload: Workload) -> bool:
+    """Routed experts, separate documents and private records each get tensors of their own sizes."""
+    return not (workload.has_experts or workload.has_recurrence or workload.record_gradients)
 
 
 def fast_half_dtype(machine: DeviceCapabilities, workload: Workload) -> HalfDtype | None:

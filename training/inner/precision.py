@@ -33,7 +33,7 @@ class MixedPrecision:
         self.loss_scale = SCALE_INITIAL
         """Used only in fp16."""
         self._model = model
-        self._device = device
+        self.device = device
         if dtype == "fp16":
             _convert_frozen(
                 model, torch.bfloat16, torch.float16
@@ -43,7 +43,7 @@ class MixedPrecision:
     def autocast(self) -> contextlib.AbstractContextManager[Any]:
         if not self.dtype:
             return contextlib.nullcontext()
-        return torch.autocast(self._device.type, HALF_DTYPES[self.dtype])
+        return torch.autocast(self.device.type, HALF_DTYPES[self.dtype])
 
     def scaled(self, loss: Tensor) -> Tensor:
         return loss * self.loss_scale if self.dtype == "fp16" else loss

@@ -7,7 +7,7 @@ from dataclasses import dataclass, field, replace
 from gossamer.training.devices.speed import Rates
 from gossamer.training.inner import muon
 from gossamer.training.inner.loss import chunk_tokens
-from gossamer.training.inner.memory.memory_estimate import has_bf16_stream, streamed_bytes
+from gossamer.training.inner.memory.memory_estimate import has_bf16_stream, has_half_adapters, streamed_bytes
 from gossamer.training.inner.memory.memory_plan import FitError, MemoryPlan
 from gossamer.training.inner.workload import Workload
 from gossamer.training.models.formats.table import speed_of
@@ -23,6 +23,8 @@ ACTIVATION_BYTES, FP32_STREAM_ACTIVATION_BYTES, LOGIT_BYTES = 12.5, 24, 60
 """An eager step's memory traffic per saved value and per logit, fitted to traces of its operators."""
 CAST_BYTES, UPDATE_BYTES = 26, 120
 """The same per weight: for casting it and summing its gradient in each pass, and for the optimizer."""
+SUM_BYTES = 12
+"""The same for summing the gradient alone, where the weight is cast once for all passes."""
 COMPILED_TRAFFIC_SHARE = 1 / 3
 """The share of the activations' and logits' traffic that is assumed to remain in fused kernels."""
 
@@ -33,6 +35,8 @@ FROZEN_ACTIVATION_BYTES, COMPILED_FROZEN_ACTIVATION_BYTES = 25, 9
 
 LAYER_OPERATORS, RECURRENT_LAYER_OPERATORS = 100, 200
 """The operators in one pass through a typical layer. With few tokens, launching them takes longer than computing."""
+QUANTIZED_LAYER_OPERATORS = 440
+"""As many plain operators take as long as the launches of a quantized layer. It is fitted to 4 bits on an H200."""
 COMPILED_OPERATORS_SHARE = 0.5
 
 WAIT_S_MAX, SPEED_SHARE_MIN = 300.0, 0.1
@@ -92,8 +96,10 @@ def step_cost(
         for kind, each in work.items()
     }
     operators = RECURRENT_LAYER_OPERATORS if workload.has_recurrence else LAYER_OPERATORS
+    if plan.is_quantized and plan.device == "cuda":
+        operators += QUANTIZED_LAYER_OPERATORS - LAYER_OPERATORS
     launch_s = rates.operator_s * operators * layers * workload.accumulate * -(-workload.batch // plan.rows)
-    launch_s *= COMPILED_OPERATORS_SHARE if is_compiled else 1
+    launch_s *= 0 if plan.records else COMPILED_OPERATORS_SHARE if is_compiled else 1
     forward_s = max(sum(forward.values()), launch_s)
     backward_s = max(sum(backward.values()), launch_s * (1 + repeated))
     update_s = _update_s(workload, plan, rates)
@@ -157,7 +163,7 @@ def _cast_bytes(workload: Workload, plan: MemoryPlan) -> float:
     chunks = math.ceil(tokens / chunk_tokens(workload.vocabulary, is_trained=not workload.frozen))
     head = workload.trained_head_values if workload.frozen else workload.vocabulary * workload.width
     rest = workload.trained - head if workload.frozen else sum(layer.total for layer in workload.layers)
-    return CAST_BYTES * (rest + chunks * head) / tokens
+    return (SUM_BYTES if has_half_adapters(workload, plan) else CAST_BYTES) * (rest + chunks * head) / tokens
 
 
 def _update_s(workload: Workload, plan: MemoryPlan, rates: Rates) -> float:
@@ -166,7 +172,8 @@ def _update_s(workload: Workload, plan: MemoryPlan, rates: Rates) -> float:
     )
     if rates.memory_bytes_per_s and is_itemized(plan):
         seconds += UPDATE_BYTES * workload.trained / rates.memory_bytes_per_s
-    return seconds + (2 * 4 * workload.movable_state / rates.upload_bytes_per_s if plan.state_on_host else 0)
+    # The state arrives, is updated and leaves on three streams at once.
+    return max(seconds, 4 * workload.movable_state / rates.upload_bytes_per_s if plan.state_on_host else 0)
 
 
 def _transfer_s(

@@ -16,7 +16,7 @@ from torch import nn
 from gossamer.common.errors import GossamerError
 from gossamer.training.data.batches.corpus import Corpus, Symbols, TextBatches, held_out_windows
 from gossamer.training.data.batches.labelled import Examples, LabelledBatches, LabelledData
-from gossamer.training.data.batches.windows import Batch, on_device
+from gossamer.training.data.batches.windows import Batch
 from gossamer.training.data.held_out_pin import with_pinned_held_out
 from gossamer.training.data.loading.location import DataLocation
 from gossamer.training.data.shards.documents import is_sharded
@@ -54,7 +54,7 @@ class TaskError(GossamerError):
 class Task(Protocol):
     @property
     def model(self) -> nn.Module:
-        """The model, on the same device as the batches."""
+        """The model, on ``device``. The batches are on the host."""
 
     device: torch.device
     unit: str
@@ -239,7 +239,7 @@ class TextTask(_ByteTask):
             yield self._shifted(windows[start : start + rows].copy())
 
     def _shifted(self, windows: Symbols) -> Batch:
-        window_BT = on_device(windows, self.device).long()
+        window_BT = torch.from_numpy(windows).long()
         return window_BT[:, :-1], window_BT[:, 1:]
 
 
@@ -278,7 +278,7 @@ class ShardedTextTask(_ByteTask):
         return map(self._tensors, batches)
 
     def _tensors(self, packed: PackedSequences) -> Batch:
-        return on_device(packed.tokens, self.device).long(), on_device(packed.targets, self.device)
+        return torch.from_numpy(packed.tokens).long(), torch.from_numpy(packed.targets)
 
 
 class LabelledTask:
@@ -323,4 +323,4 @@ class LabelledTask:
             yield self._tensors(self._held_out.take(slice(start, min(count, start + self._rows))))
 
     def _tensors(self, examples: Examples) -> Batch:
-        return on_device(examples.x, self.device), on_device(examples.y, self.device)
+        return torch.from_numpy(examples.x), torch.from_numpy(examples.y)

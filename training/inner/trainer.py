@@ -40,10 +40,11 @@ from gossamer.training.devices.selection import resolve_device
 from gossamer.training.devices.unused_gpu import UnusedGpu, find_unused_gpu
 from gossamer.training.inner.batch_runner import BatchRunner
 from gossamer.training.inner.checks.device_check import check_optimizer
+from gossamer.training.inner.checks.pass_check import Trial
 from gossamer.training.inner.document_losses import MEASURING_REMEDY, DocumentLosses, HeldOutScorer
 from gossamer.training.inner.dropped_steps import DroppedSteps
 from gossamer.training.inner.evaluation import held_out_accuracy, held_out_loss, held_out_sample
-from gossamer.training.inner.execution import micro_batches, rows_in
+from gossamer.training.inner.execution import completed, micro_batches, rows_in
 from gossamer.training.inner.language_task import LanguageTask
 from gossamer.training.inner.lazy_copy import COPY_BLOCK, PendingCopies
 from gossamer.training.inner.learner import HeldOutSample, SliceReport, Snapshot, UpdateReport, check_values
@@ -82,8 +83,6 @@ from gossamer.training.spec.step_plan import StepPlan
 from gossamer.training.tokens.shards.reader import reader_of
 
 CHECKPOINT_FORMAT = "2"
-TRIAL_VALUES = 1 << 20
-"""About this many values of the gradient are compared between the compiled and the eager model."""
 TRIAL_HEADROOM = 64
 """A trial's loss is divided by this, because fp16's initial loss scale often overflows."""
 NORM_BLOCK = 1 << 20
@@ -171,7 +170,7 @@ class Trainer:
         self._runner = BatchRunner(
             self._model, self.precision, plan, batch=self._steps.batch, accumulate=self._steps.batches
         )
-        self.compilation = self._runner.compilation
+        self.compilation, self.graphs = self._runner.compilation, self._runner.graphs
         if autocast == "fp16":
             self._runner.within_memory(self._check_fp16_range)
         self._runner.check_device(task.batch_tokens)
@@ -223,7 +222,8 @@ class Trainer:
     @torch.no_grad()
     def _check_fp16_range(self) -> None:
         """Turn fp16 off if the model overflows in it. Steps check this too, but an evaluation may come first."""
-        batches = micro_batches(self.task.batch(0), self._runner.rows)
+        parts = micro_batches(self.task.batch(0), self._runner.rows)
+        batches = (completed(part, self._model, self.device) for part in parts)
         with self.precision.autocast():
             losses = [summed_loss(*chunk) for batch in batches for chunk in logit_chunks(self._model, batch)]
         if not all(loss.isfinite() for loss in losses):
@@ -386,12 +386,13 @@ class Trainer:
         passes, step.passes, step.update = step.passes, None, None
         if passes is None or self._runner.has_changed:
             self._gradient.zero_()
-            batches = [*step.replayed, *self._own_share(step.batches)]
+            batches = [*self._own_share(step.batches), *step.replayed]  # The largest graph comes first.
             passes, step.losses = deque(self._objective.split(batches)), []
-        while passes:
-            step.losses += self._objective.accumulate(self._gradient, passes.popleft(), step)
-            if passes and self.should_suspend():
-                break
+        with self._runner.with_fixed_weights():
+            while passes:
+                step.losses += self._objective.accumulate(self._gradient, passes.popleft(), step)
+                if passes and self.should_suspend():
+                    break
         step.passes = passes
         return not passes
 
@@ -418,7 +419,7 @@ class Trainer:
         self.step, self._open_step = self.step + 1, None
         trim_cache(self.device, self.step)
         # A dropped step must not add to the member's weight in merges.
-        return torch.where(is_finite[0], update.loss, 0.0), step.target_counts.sum() * is_finite[0]
+        return torch.where(is_finite[0], update.loss, 0.0), int(step.target_counts.sum()) * is_finite[0]
 
     def _before_update(self) -> None:
         """Finish the pending copies that must reflect a single step. For a small model, all of them do."""
@@ -430,39 +431,61 @@ class Trainer:
 
     def compile(self, *, only_if_faster: bool) -> str | None:
         """Train with ``torch.compile`` if it gives the same gradient. Otherwise return the reason."""
+        self.graphs.turn_off()
+        start = partial(self.compilation.start, only_if_faster=only_if_faster)
+        return self._obstacle(needs_fixed_shapes=only_if_faster) or self._tried(start)
+
+    def record(self, *, only_if_faster: bool) -> str | None:
+        """Train through CUDA graphs if they give the same gradient. Otherwise return why not, and warn of a fault."""
+
+        def start(trial: Trial) -> str | None:
+            context = self.task.batch_tokens // self._steps.batch
+            reason, is_fault = self._runner.start_graphs(trial, context, only_if_faster=only_if_faster)
+            if is_fault:
+                log.warning("CUDA graphs failed their self-test: training without them", reason=reason)
+            return reason
+
+        return self._obstacle(needs_fixed_shapes=True) or self._tried(start)
+
+    def _obstacle(self, *, needs_fixed_shapes: bool) -> str | None:
         if self.spec.privacy:
             return "the run has differential privacy"
         if self._runner.is_streaming:
             return "the model's layers are streamed"
-        if only_if_faster and isinstance(self.task, TunedModel) and not packs_documents(self._model):
+        if needs_fixed_shapes and isinstance(self.task, TunedModel) and not packs_documents(self._model):
             return "the model's inputs change shape with every batch"
+        return None
+
+    def _tried(self, start: Callable[[Trial], str | None]) -> str | None:
         if self._open_step:
             self._open_step.passes = self._open_step.update = None
-        half = self.precision.dtype
-        dtypes = [HALF_DTYPES[half]] if half else [each.dtype for each in self._model.parameters()]
-        dtype = next((each for each in dtypes if each in HALF_DTYPES.values()), torch.float32)
+        self._pending_copies.finish()
         try:
-            return self.compilation.start(self._trial, dtype, only_if_faster=only_if_faster)
+            return start(self._trial())
         except (RuntimeError, MemoryError) as error:
             if not is_out_of_memory(error):
                 raise
         gc.collect()  # Reference cycles hold the trial's tensors, and the next step needs their memory.
         return "its self-test ran out of memory"
 
-    def _trial(self) -> list[Tensor]:
-        """Return the loss of a fixed micro-batch of every size that a step has, and a sample of their gradient."""
+    def _trial(self) -> Trial:
         share = self._own_share([self.task.batch(0)] * self._steps.batches)
         sizes = [self._runner.rows, 1] if self.spec.replay_share else [self._runner.rows]
         by_rows = {
             rows_in(part): part for rows in sizes for batch in share for part in micro_batches(batch, rows)
         }
-        targets = sum(part[1].numel() for part in by_rows.values())
-        divisor = torch.tensor(TRIAL_HEADROOM * targets, device=self.device)
-        self._gradient.zero_()
-        assert isinstance(self._objective, MeanLoss)
-        loss = torch.stack([self._objective.backward(part, divisor) for part in by_rows.values()])
-        stride = (self.layout.total // TRIAL_VALUES) | 1
-        return [loss.cpu(), self._gradient[::stride].to("cpu", copy=True)]
+        objective = self._objective
+        assert isinstance(objective, MeanLoss)
+
+        def backward(batch: Batch) -> Tensor:
+            divisor = torch.tensor(TRIAL_HEADROOM * batch[1].numel())
+            with self._runner.with_fixed_weights():
+                return self._runner.train([batch], partial(objective.backward, divisor=divisor))[0]
+
+        half = self.precision.dtype
+        dtypes = [HALF_DTYPES[half]] if half else [each.dtype for each in self._model.parameters()]
+        dtype = next((each for each in dtypes if each in HALF_DTYPES.values()), torch.float32)
+        return Trial(self._model, backward, self._gradient, list(by_rows.values()), dtype)
 
     def _clip(self) -> Tensor:
         """Clip the gradient, or zero it if it is not finite. Return its norm before that."""

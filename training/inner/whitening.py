@@ -9,7 +9,6 @@ Matrices of equal shape are processed together. Only the periodic eigendecomposi
 Shape suffixes: N matrices, R rank, W width, K leading directions.
 """
 
-import contextlib
 import math
 import re
 from collections import defaultdict
@@ -159,31 +158,31 @@ class Whitener:
         """
         self.steps += 1
         refreshes, grams = self.steps <= EARLY_REFRESHES or self.steps % REFRESH_STEPS == 0, []
-        for kept in self._stacks:
-            own = [gradients[index] for index in kept.indices]
-            with self._on_device(kept, LARGE_STATE) as stack:
-                stack.add(own, self.steps, momentum, are_finite=are_finite)
-                if refreshes:
-                    grams.append(stack.sketch_gram())
-                    torch.hardshrink(stack.momentum, NEGLIGIBLE, out=stack.momentum)
-                if self._place.is_host:
-                    torch._foreach_copy_(own, stack.momentum.unbind())
+        for stack in self._visits(LARGE_STATE):
+            own = [gradients[index] for index in stack.indices]
+            stack.add(own, self.steps, momentum, are_finite=are_finite)
+            if refreshes:
+                grams.append(stack.sketch_gram())
+                torch.hardshrink(stack.momentum, NEGLIGIBLE, out=stack.momentum)
+            if self._place.is_host:
+                torch._foreach_copy_(own, stack.momentum.unbind())
         if refreshes:
             self._refresh(grams)
         self._place.settle()
         return list(gradients) if self._place.is_host else [state["momentum"] for state in self.matrix_states]
 
-    @contextlib.contextmanager
-    def _on_device(self, stack: _Stack, names: Sequence[str]) -> Iterator[_Stack]:
-        with self._place.on_device([getattr(stack, name) for name in names]) as tensors:
+    def _visits(self, names: Sequence[str]) -> Iterator[_Stack]:
+        states = [[getattr(stack, name) for name in names] for stack in self._stacks]
+        for tensors, stack in zip(self._place.visits(states), self._stacks, strict=True):
             visiting: dict[str, Any] = dict(zip(names, tensors, strict=True))
             yield replace(stack, **visiting)
 
     def _refresh(self, grams: Sequence[Tensor]) -> None:
-        for kept, (squares, vectors) in zip(self._stacks, _eigenpairs(grams), strict=True):
-            with self._on_device(kept, ("sketch", "basis")) as stack:
-                stack.rotate_basis(squares, vectors)
-                torch.hardshrink(stack.basis, NEGLIGIBLE, out=stack.basis)
+        for stack, (squares, vectors) in zip(
+            self._visits(("sketch", "basis")), _eigenpairs(grams), strict=True
+        ):
+            stack.rotate_basis(squares, vectors)
+            torch.hardshrink(stack.basis, NEGLIGIBLE, out=stack.basis)
         covariances = [block for stack in self._stacks for block in _diagonal_blocks(stack.rank_covariance)]
         whiteners = [block for stack in self._stacks for block in _diagonal_blocks(stack.rank_whitener)]
         for whitener, (values, vectors) in zip(whiteners, _eigenpairs(covariances), strict=True):

@@ -308,6 +308,12 @@ def attention_registries() -> tuple[Any, Any]:
     return AttentionMaskInterface(), AttentionInterface()
 
 
+def masking_module() -> Any:
+    from transformers import masking_utils
+
+    return masking_utils
+
+
 def first_line(error: Exception) -> str:
     return f"{type(error).__name__}: {str(error).strip()}".splitlines()[0]
 

@@ -22,6 +22,7 @@ from torch import Tensor
 from gossamer.training.data.batches.windows import IGNORE_INDEX
 from gossamer.training.inner.document_losses import HeldOutScorer
 from gossamer.training.inner.evaluation import held_out_loss
+from gossamer.training.inner.execution import completed
 from gossamer.training.inner.loss import logit_chunks, summed_loss
 from gossamer.training.inner.tasks import Task, TaskData, member_task
 from gossamer.training.inner.trainer import Counter, bad_checkpoint, metadata_as_text
@@ -162,7 +163,7 @@ class OneByteLearner:
         self._prober = Prober(task.model, self.state.grid, self._weights)
 
     def probe(self, log: bytes, first: int) -> ProbeResult:
-        batch = self.task.batch(self.step)
+        batch = completed(self.task.batch(self.step), self.task.model, self.task.device)
         count = (batch[1] != IGNORE_INDEX).sum()
         losses: list[float] = []
 

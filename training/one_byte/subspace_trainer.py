@@ -103,7 +103,7 @@ class SubspaceTrainer(Trainer):
             step.passes = None
             while not self._accumulate_gradient(step):
                 pass  # No merge waits for the step, so it is not suspended.
-            return self._finish_gradient(step) / step.divisor
+            return self._finish_gradient(step) / int(step.divisor)
 
         while True:
             with explain_out_of_memory("training", remedy=self._remedy):
@@ -121,7 +121,7 @@ class SubspaceTrainer(Trainer):
 
         with explain_out_of_memory("training", remedy=self._remedy):
             losses = self._runner.within_memory(partial(self._runner.train, step.batches, summed))
-        loss = sum(losses, torch.zeros((), device=self.device)) / step.divisor
+        loss = sum(losses, torch.zeros((), device=self.device)) / int(step.divisor)
         if self.precision.dtype == "fp16" and not loss.isfinite():
             self.precision.turn_off_fp16()
             return self._forward(step)

@@ -36,8 +36,8 @@ from gossamer.training.spec.run_spec import RunSpec
 
 KEPT = Path("benchmarks/results/language-swarms.jsonl")
 REAL_MODEL = MODELS["Qwen3-8B"]
-REAL_TOKENS_PER_S = 2410
-"""The estimate for an RTX 4090 with the base model in 4 bits, uncompiled and without a replay."""
+REAL_TOKENS_PER_S = 4700
+"""The estimate for an RTX 4090, with the time of the replay."""
 ALONE_S = USUAL_TOKENS / REAL_TOKENS_PER_S
 
 STEP_TOKENS = 16

@@ -1,60 +1,21 @@
-"""A recorded pass writes what a plain one does, or is not used.
-
-The CPU stands in for the GPU. Like a CUDA graph, a trace of the operators repeats them on the same tensors, with all
-values of the host as they were.
-"""
+"""A recorded pass writes what a plain one does, or is not used."""
 
 import weakref
 
 import numpy as np
 import pytest
 import torch
-from torch.utils._python_dispatch import TorchDispatchMode
-from torch.utils._pytree import tree_leaves, tree_map_only
 
 from gossamer.training.chat import decoding, graph
 from gossamer.training.chat.decoding import Decoder
 from gossamer.training.chat.sampling import Sampling
+from gossamer.training.devices import graphs
+from tests.devices.traced_graphs import traces as traces
 from tests.training.chat.generating import answers
 from tests.training.families import FAMILIES
 
 PROMPTS = [[11, 12, 13], [40, 41, 42, 43, 44, 45, 46]]
 SAMPLING = Sampling(max_new_tokens=12, rules={"repetition_penalty": 2.0})
-
-
-class Trace(TorchDispatchMode):
-    def __init__(self):
-        super().__init__()
-        self.calls, self.replays = [], 0
-
-    def __torch_dispatch__(self, operator, types, args=(), kwargs=None):
-        result = operator(*args, **(kwargs or {}))
-        self.calls.append((operator, args, kwargs or {}, result))
-        return result
-
-    def replay(self, output):
-        def current(tensor):
-            return new.get(id(tensor), tensor)
-
-        self.replays, new = self.replays + 1, {}
-        for operator, *inputs, old in self.calls:
-            args, kwargs = tree_map_only(torch.Tensor, current, inputs)
-            new |= zip(map(id, tree_leaves(old)), tree_leaves(operator(*args, **kwargs)), strict=True)
-        return new[id(output)]
-
-
-@pytest.fixture
-def traces(monkeypatch):
-    def recorded(work, _device):
-        with Trace() as trace:
-            output = work()
-        traces.append(trace)
-        return lambda: trace.replay(output)
-
-    traces = []
-    for name, value in {"DEVICES": ("cpu",), "recorded": recorded, "_verdicts": {}}.items():
-        monkeypatch.setattr(graph, name, value)
-    return traces
 
 
 def load(name, folder):
@@ -110,7 +71,7 @@ def cannot_be_recorded(_model):
     def fail(*_):
         raise RuntimeError("operation not permitted when stream is capturing")
 
-    graph.recorded = fail
+    graphs.recorded = fail
 
 
 @pytest.mark.parametrize(

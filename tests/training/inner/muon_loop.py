@@ -6,7 +6,6 @@ from typing import Any
 import torch
 import transformers
 
-from benchmarks.throughput.dense_targets import with_dense_targets
 from gossamer.training.data.batches.windows import IGNORE_INDEX, Batch
 from gossamer.training.inner.optimizers import learning_rate
 from gossamer.training.spec.run_spec import RunSpec
@@ -46,7 +45,7 @@ class MuonLoop:
 
     def backward(self, batch: Batch, step_targets: int) -> float:
         """Accumulate the gradient of one batch, and return its part of the step's mean loss."""
-        inputs, targets = with_dense_targets(batch)
+        inputs, targets = batch
         outputs = self.model(
             input_ids=inputs.tokens,
             position_ids=inputs.positions,

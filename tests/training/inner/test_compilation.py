@@ -107,7 +107,10 @@ def test_a_step_is_repeated_eagerly_if_the_compiler_fails_later(trainers, monkey
 def test_a_compiled_model_must_be_faster(trainers, monkeypatch, compiled_s, is_used):
     compilation, passes_s = trainers[0].compilation, []
     use_compiler(monkeypatch, lambda same: same)
-    compilation._clock = lambda: sum(passes_s)
+    trial = trainers[0]._trial
+    monkeypatch.setattr(
+        trainers[0], "_trial", lambda: dataclasses.replace(trial(), clock=lambda: sum(passes_s))
+    )
     trainers[0].task.model.register_forward_hook(
         lambda *_: passes_s.append(compiled_s if compilation.is_on else 1)
     )
@@ -185,20 +188,17 @@ def test_each_missing_tool_is_named_with_its_remedy(tmp_path, monkeypatch, log_e
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="other systems keep their temporary folder")
-def test_compiled_code_is_kept_with_the_run_unless_a_folder_was_chosen(tmp_path, monkeypatch):
-    monkeypatch.setenv(compiling.CACHE_VARIABLE, str(tmp_path))
-    compiling.keep_compiled_code(tmp_path)
-    assert os.environ.pop(compiling.CACHE_VARIABLE) == str(tmp_path)
-    compiling.keep_compiled_code(tmp_path)
-    assert os.environ[compiling.CACHE_VARIABLE] == str(tmp_path / "compiled")
-
-
-@pytest.mark.skipif(sys.platform != "linux", reason="only Linux has system services")
-def test_triton_does_not_write_to_the_home_folder(tmp_path):
-    with mock.patch.dict(os.environ, clear=True):
-        compiling.keep_triton_kernels(tmp_path)
-        compiling.keep_triton_kernels(tmp_path / "later")
-        assert os.environ["TRITON_CACHE_DIR"] == str(tmp_path / "compiled" / "triton")
+def test_compiled_code_is_kept_with_the_home_unless_a_folder_was_chosen(tmp_path):
+    (outdated := tmp_path / "compiled" / "1.0").mkdir(parents=True)
+    (kept := tmp_path / "compiled" / torch.__version__).mkdir()
+    with mock.patch.dict(os.environ, {compiling.CACHE_VARIABLE: str(tmp_path)}, clear=True):
+        compiling.keep_compiled_code(tmp_path)
+        assert os.environ.pop(compiling.CACHE_VARIABLE) == str(tmp_path)
+        compiling.keep_compiled_code(tmp_path)
+        compiling.keep_compiled_code(tmp_path / "later")
+        assert os.environ[compiling.CACHE_VARIABLE] == str(kept)
+        assert os.environ["TRITON_CACHE_DIR"] == str(kept / "triton")
+    assert (outdated.exists(), kept.exists()) == (False, True)
 
 
 @pytest.mark.parametrize(("run_s", "step_s"), [(60, 3.0), (3 * 86_400, 2.0)])

@@ -2,16 +2,16 @@
 
 from collections.abc import Callable
 from dataclasses import replace
+from types import SimpleNamespace
 
 import pytest
 import torch
 from torch import Tensor
 from torch.nn import functional as F
 
-from benchmarks.throughput.dense_targets import with_dense_targets
 from gossamer.training.data.batches.corpus import Corpus
 from gossamer.training.data.batches.windows import IGNORE_INDEX
-from gossamer.training.inner.execution import micro_batches
+from gossamer.training.inner.execution import completed, micro_batches
 from gossamer.training.inner.memory.memory_plan import MemoryPlan
 from gossamer.training.inner.model_changes import ModelChanges
 from gossamer.training.inner.trainer import Trainer
@@ -73,16 +73,18 @@ def test_micro_batches_keep_targets_aligned_with_logit_indices() -> None:
     tokens = torch.randint(100, (7, 4), generator=generator)
     mask = torch.rand((7, 4), generator=generator) < 0.4
     mask[2:4] = False  # a micro-batch without targets
-    places = mask.flatten().nonzero().flatten()
-    inputs = PackedInputs(tokens, torch.arange(4).expand(7, 4), places)
-    collected = []
-    for part, targets in micro_batches((inputs, tokens[mask]), 2):
-        assert part.tokens.shape == part.positions.shape
-        assert torch.equal(part.tokens.flatten()[part.logit_indices], targets)
-        collected.append(targets)
+    batch = PackedInputs(tokens, torch.arange(4).expand(7, 4)), tokens.masked_fill(~mask, IGNORE_INDEX)
+    model, collected = SimpleNamespace(forward=SimpleNamespace(host_tables=[])), []
+    for part in micro_batches(batch, 2):
+        inputs, targets = completed(part, model, torch.device("cpu"))
+        counts = targets != IGNORE_INDEX
+        given = (
+            inputs.tokens if inputs.logit_indices is None else inputs.tokens.flatten()[inputs.logit_indices]
+        )
+        assert torch.equal(given[counts], targets[counts])
+        assert inputs.bounds.offsets.tolist() == list(range(0, inputs.tokens.numel() + 1, 4))
+        collected.append(targets[counts])
     assert torch.equal(torch.cat(collected), tokens[mask])
-    dense = list(micro_batches((inputs._replace(logit_indices=None), tokens), 3))
-    assert [len(part.tokens) for part, _ in dense] == [3, 3, 1]
 
 
 def saved_bytes(model: GPT, tokens: Tensor) -> int:
@@ -98,13 +100,6 @@ def saved_bytes(model: GPT, tokens: Tensor) -> int:
     total = sum(tensor.untyped_storage().nbytes() for tensor in saved.values())
     loss.backward()
     return total
-
-
-def test_dense_targets_have_a_fixed_shape() -> None:
-    tokens, places = torch.arange(6).view(2, 3), torch.tensor([1, 5])
-    inputs, targets = with_dense_targets((PackedInputs(tokens, logit_indices=places), torch.tensor([7, 8])))
-    assert inputs.logit_indices is None
-    assert targets.tolist() == [[IGNORE_INDEX, 7, IGNORE_INDEX], [IGNORE_INDEX, IGNORE_INDEX, 8]]
 
 
 def test_activation_checkpointing_saves_memory() -> None:

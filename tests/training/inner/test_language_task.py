@@ -19,6 +19,7 @@ from gossamer.training.data.batches.corpus import Corpus, DataError
 from gossamer.training.data.batches.windows import IGNORE_INDEX
 from gossamer.training.data.loading.location import DataLocation
 from gossamer.training.inner.evaluation import held_out_accuracy, held_out_loss
+from gossamer.training.inner.execution import completed
 from gossamer.training.inner.language_task import LanguageTask
 from gossamer.training.inner.rate_rules import RATE_FACTOR_MAX
 from gossamer.training.inner.tasks import Task
@@ -188,15 +189,16 @@ def test_invalid_huggingface_specs_are_rejected(toml: str, expected: str) -> Non
 def test_loss_covers_only_answers(tmp_path: Path, chats: Path) -> None:
     save_model(tmp_path / "model", chat=CHATML)
     task = merging_task(tmp_path / "model", chats, source="jsonl")
-    inputs, targets = task.batch(0)
+    inputs, targets = completed(task.batch(0), task.model, task.device)
     learned = tokenizer_of(tmp_path / "model").decode(targets.tolist(), skip_special_tokens=False)
     answers = [answer.strip() for answer in learned.split("<|im_end|>")]
     assert answers.pop() == ""
     assert set(answers) <= {f"line {digit}" for digit in range(10)}
     assert len(targets) == len(inputs.logit_indices) < inputs.tokens.numel()
     weights = {name: parameter.detach() for name, parameter in task.model.named_parameters()}
-    logits = torch.cat([functional_call(task.model, weights, (inputs,)) for inputs, _ in task.held_out(None)])
-    measured = torch.cat([targets for _, targets in task.held_out(None)])
+    batches = [completed(each, task.model, task.device) for each in task.held_out(None)]
+    logits = torch.cat([functional_call(task.model, weights, (inputs,)) for inputs, _ in batches])
+    measured = torch.cat([targets for _, targets in batches])
     assert held_out_loss(task, weights, None) == pytest.approx(
         functional.cross_entropy(logits, measured).item()
     )

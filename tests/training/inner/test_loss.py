@@ -82,7 +82,7 @@ def whole_and_chunked(model, batch, dtype=None):
     precision.scaled(whole / divisor).backward()
     expected = whole.detach(), take_gradient(model)
     with LargestLogits() as largest:
-        chunked = accumulate_gradient(model, summed_loss, batch, precision, divisor)
+        chunked = accumulate_gradient(model, summed_loss, batch, precision, divisor / precision.scaled(1))
     return expected, (chunked, take_gradient(model)), largest.tokens
 
 

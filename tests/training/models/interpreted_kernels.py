@@ -1,5 +1,7 @@
 """Compares the 8-bit kernels with the reference, in Triton's interpreter. It is chosen before Triton is imported."""
 
+import itertools
+
 import torch
 
 from gossamer.training.devices.agreement import sample
@@ -33,21 +35,26 @@ def products(tokens, outputs, inputs, rank, flaw=None):
         actual = (
             kernels.backward(rows, *stored, update, inputs)
             if transposed
-            else kernels.forward(rows, *stored, update)
+            else kernels.forward(*kernels.rounded(rows, None), *stored, update, rows.dtype)
         )
         exact = update and tuple(each.float() for each in update)
         yield actual.float(), weight_format.multiply(rows.float(), parts, exact, transposed=transposed)
 
 
 def main():
-    for tile in (kernels.FOR_HOME_CARDS, kernels.FOR_HOPPER):
+    for tile in kernels.TILES:
         kernels.tile_of = lambda _, tile=tile: tile
         for case in CASES if tile is kernels.FOR_HOME_CARDS else CASES[3:4]:
             for actual, expected in products(*case):
                 assert actual.shape == expected.shape
                 assert (actual - expected).norm() <= TOLERANCE * expected.norm(), case
-    for flaw in (torch.nan, torch.inf):
-        for actual, _ in products(3, 64, 64, 0, flaw):
+    kernels.LINES_MAX = (
+        16  # Rows of over 1,024 values are now read in parts, as those of over 32,768 usually are.
+    )
+    for actual, expected in products(*CASES[-1]):
+        assert (actual - expected).norm() <= TOLERANCE * expected.norm()
+    for flaw, size in itertools.product((torch.nan, torch.inf), (64, 1100)):
+        for actual, _ in products(3, size, size, 0, flaw):
             assert actual.isfinite().all(1).tolist() == [True, False, True], "an overflow must be noticed"
             assert not actual[0].any()
     print("all agree")

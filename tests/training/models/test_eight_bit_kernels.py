@@ -63,13 +63,28 @@ def test_every_kernel_compiles_without_spilling_registers(capability, monkeypatc
             for each in ((2048, 12288), (2048, 4096), (2048, 128), (128, 12288), (4096, 128))
         )
         stored = torch.empty(4096, 12288, dtype=torch.int8), torch.empty(4096)
-    kernels.forward(inputs, *stored, (reduced, b.T))
+    kernels.forward(*kernels.rounded(inputs, None), *stored, (reduced, b.T), inputs.dtype)
     kernels.backward(gradient, *stored, (reduced, a), 12288)
-    kernels.forward(inputs[:1], *stored, None)
+    kernels.forward(*kernels.rounded(inputs[:1], None), *stored, None, inputs.dtype)
+    kernels.rounded(inputs.new_empty(2048, 53_248), None)
 
-    assert len(compiled) == 7
+    assert len(compiled) == 8
     for kernel in compiled:
         (file := tmp_path / "kernel.cubin").write_bytes(kernel.asm["cubin"])
         usage = subprocess.check_output([triton.knobs.nvidia.cuobjdump.path, "-res-usage", file], text=True)
         assert re.search(r"STACK:(\d+)", usage)[1] == "0", f"{kernel.name}: {usage}"
         assert kernel.metadata.shared <= SHARED_BYTES_MAX
+
+
+@pytest.mark.parametrize(("gain", "is_changed"), [(1.02, False), (1.2, True)])
+def test_a_clearly_faster_tile_is_kept_and_one_that_does_not_fit_is_skipped(monkeypatch, gain, is_changed):
+    def product(*arguments):
+        if arguments[-1] == kernels.TILES[1]:
+            raise triton.OutOfResources(200_000, 100_000, "shared memory")
+        return 1 / gain if arguments[-1] == kernels.TILES[2] else 1.0
+
+    for name, value in {"_fastest": {}, "_product": product}.items():
+        monkeypatch.setattr(kernels, name, value)
+    monkeypatch.setattr(kernels.speed, "device_s", lambda call, _: call())
+    kernels.choose_tile(meta := torch.device("meta"))
+    assert kernels.tile_of(meta) == kernels.TILES[2 if is_changed else 0]

@@ -21,8 +21,8 @@ TRAINED_BYTES = 16
 STATE_BYTES = 8
 """The part of that for the two states."""
 
-VISITING_BYTES = 24
-"""Bytes per value of the weights that are updated at once, if their state visits the device for that."""
+UPDATE_BYTES, VISITING_BYTES = 8, 18
+"""Bytes per value of the weights that are updated at once, and further ones if their state visits the device."""
 
 FORWARD_ONLY_BYTES = 8
 """The same without gradients: the adapters, and the subspace that they are computed from."""
@@ -73,16 +73,26 @@ def memory_needed(machine: DeviceCapabilities, workload: Workload, plan: MemoryP
     if plan.state_on_host:
         weights -= 4 * workload.movable_state
     step = _weight_copies(workload, plan) + _activation_bytes(machine, workload, plan)
-    step = max(step, muon.temporary_bytes(workload.orthogonalized))
-    if plan.state_on_host:
-        step = max(step, VISITING_BYTES * VISITING_VALUES)
-    if machine.device != "cpu":
-        step = max(step, _evaluation_bytes(machine, workload, plan))
+    kept = 2 * workload.trained * has_half_adapters(workload, plan)
+    update = update_bytes(workload, plan)
+    evaluation = 0 if machine.device == "cpu" else _evaluation_bytes(machine, workload, plan)
+    if plan.records:
+        step += max(update, evaluation * plan.keeps_graphs)
+    step = max(step, kept + update, evaluation)
     if not machine.shares_system_memory:
         return weights + step
     if plan.stream_from:  # The self-test holds a third layer. A GPU would refuse that, but a system swaps.
         step = max(step, _layer_sizes(workload, plan)[0]) + _staging_bytes(machine, workload, plan)
     return weights + step + host_memory_needed(workload, plan)
+
+
+def update_bytes(workload: Workload, plan: MemoryPlan) -> int:
+    """Return the temporary memory of the optimizer's update."""
+    values = min(VISITING_VALUES, workload.trained) if workload.frozen else 0
+    return max(
+        muon.temporary_bytes(workload.orthogonalized),
+        values * (UPDATE_BYTES + VISITING_BYTES * plan.state_on_host),
+    )
 
 
 def host_memory_needed(workload: Workload, plan: MemoryPlan) -> int:
@@ -98,6 +108,11 @@ def host_memory_needed(workload: Workload, plan: MemoryPlan) -> int:
 
 def has_bf16_stream(workload: Workload, plan: MemoryPlan) -> bool:
     return workload.suits_bf16_stream and plan.fast_paths and plan.autocast == "bf16"
+
+
+def has_half_adapters(workload: Workload, plan: MemoryPlan) -> bool:
+    """Return whether the adapters have copies in 16 bits, which last until an evaluation."""
+    return bool(workload.frozen and plan.autocast and plan.fast_paths and not plan.stream_from)
 
 
 def swarm_bytes(trained: int) -> int:

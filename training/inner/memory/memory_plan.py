@@ -45,6 +45,12 @@ class MemoryPlan:
     """True if the optimizer's state waits in host memory between updates."""
     device: str = "cuda"
     """The type of the device."""
+    records: bool = False
+    """True if micro-batches should run as CUDA graphs, which keep their memory between passes."""
+    update_bytes: int = 0
+    """With graphs, the memory that the optimizer's update needs beside theirs."""
+    keeps_graphs: bool = False
+    """True if an evaluation fits beside the graphs. Otherwise they are freed for it, and recorded again."""
 
     @property
     def is_quantized(self) -> bool:

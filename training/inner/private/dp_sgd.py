@@ -90,7 +90,7 @@ class DpSgd:
         """Draw the records of a step. An empty sample gets a batch without targets, because its step must be taken."""
         numbers = poisson_sample(self._entropy, len(self._lengths), self.budget.terms.rate)
         if not len(numbers):
-            tokens = torch.zeros(1, PROBE_TOKENS, dtype=torch.int64, device=self._task.device)
+            tokens = torch.zeros(1, PROBE_TOKENS, dtype=torch.int64)
             return [(PackedInputs(tokens), torch.full_like(tokens, IGNORE_INDEX))]
         numbers = numbers[np.argsort(-self._lengths[numbers], kind="stable")]
         batches: list[Batch] = []
@@ -102,7 +102,7 @@ class DpSgd:
         return batches
 
     def count(self, batches: Sequence[Batch]) -> Tensor:
-        return torch.tensor([self._expected_records], device=self._task.device)
+        return torch.tensor([self._expected_records])
 
     def split(self, batches: Sequence[Batch]) -> list[list[Batch]]:
         context = self._task.spec.context

@@ -73,7 +73,7 @@ class RecordGradients:
         """Take one row per pass from now on, unless the rows of a made-up batch get the same gradients as alone."""
         if self.rows_max == 1:
             return
-        ids = torch.arange(PROBE_ROWS * PROBE_TOKENS, device=self._sum_P.device).view(PROBE_ROWS, -1)
+        ids = torch.arange(PROBE_ROWS * PROBE_TOKENS).view(PROBE_ROWS, -1)
         batch = PackedInputs(ids), ids.roll(-1, 1)
         alone_BP = torch.cat([self.of(row, backward).clone() for row in micro_batches(batch, 1)])
         try:

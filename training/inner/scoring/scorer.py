@@ -11,7 +11,7 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor, nn
 
-from gossamer.training.data.batches.windows import Batch, on_device
+from gossamer.training.data.batches.windows import Batch
 from gossamer.training.data.documents import Completion, Conversation
 from gossamer.training.data.evaluation.sample import Sample
 from gossamer.training.data.evaluation.variants import Pair
@@ -135,8 +135,8 @@ class TextScorer:
     def _batch(self, rows: list[list[Window]]) -> Batch:
         packed = padded(rows, self.context, shape_multiple(self.device))
         if isinstance(self.encoder, BytePassages):
-            return on_device(packed.tokens, self.device).long(), on_device(packed.targets, self.device)
-        inputs, targets = packed_batch(packed, self.device)
+            return torch.from_numpy(packed.tokens).long(), torch.from_numpy(packed.targets)
+        inputs, targets = packed_batch(packed)
         return (inputs if max(map(len, rows)) > 1 else inputs._replace(positions=None)), targets
 
 

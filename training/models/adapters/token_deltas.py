@@ -30,6 +30,8 @@ class TokenDeltas(nn.Embedding):
     slots: Tensor
     """The row of each token of the vocabulary, or -1."""
     is_on = True
+    half_weights: tuple[Tensor] | None = None
+    """A copy of ``weight`` in 16 bits, which ``training.inner.half_adapters`` gives to those of the head."""
 
     def __init__(self, ids: Sequence[int], like: Tensor) -> None:
         zeros = torch.zeros(len(ids), like.shape[1], device=like.device)
@@ -126,7 +128,8 @@ def _embed(layer: Any, tokens: Tensor, frozen: Tensor) -> Tensor:
 
 
 def _project(layer: Any, hidden: Tensor, frozen: Tensor) -> Tensor:
-    return add_to_logits(frozen, hidden, layer.token_deltas.index, layer.token_deltas.weight)
+    deltas = layer.token_deltas
+    return add_to_logits(frozen, hidden, deltas.index, (deltas.half_weights or (deltas.weight,))[0])
 
 
 def _merged(ids: Sequence[int], deltas: Tensor, base: Tensor, rows: slice = slice(None)) -> Tensor:

@@ -1,6 +1,8 @@
 """Keeps large frozen embeddings in host memory. A pass needs only the rows of its tokens."""
 
+import contextlib
 import functools
+from collections.abc import Iterator, Sequence
 from typing import Any
 
 from torch import Tensor, nn
@@ -9,16 +11,41 @@ from torch.nn import functional as F
 from gossamer.training.models.definition.towers import trainable_modules
 
 VALUES_MIN = 1 << 28
-"""A lookup makes the host wait for the device, which is not worth saving less than 512 MiB."""
+"""A lookup takes the host's time, which is not worth saving less than 512 MiB."""
 
 
 class HostEmbedding(nn.Embedding):
     """Its ``weight`` is a placeholder, which gives the shape, the dtype and the device."""
 
     table: Tensor
+    given: tuple[Tensor, Tensor] | None = None
+    """Tokens on the device, and their rows. For any others, the host has to wait for the device."""
 
     def forward(self, input: Tensor) -> Tensor:
+        if self.given and self.given[0] is input:
+            return self.given[1].to(self.weight.dtype)
         return F.embedding(input.cpu(), self.table).to(self.weight)
+
+
+def host_tables(model: nn.Module) -> list[HostEmbedding]:
+    return [each for each in model.modules() if isinstance(each, HostEmbedding)]
+
+
+def rows_of(tables: Sequence[HostEmbedding], tokens: Tensor) -> tuple[Tensor, ...]:
+    """Look up ``tokens``, which are on the host. A model replaces those that a smaller table lacks."""
+    return tuple(F.embedding(tokens.clamp(max=len(each.table) - 1), each.table) for each in tables)
+
+
+@contextlib.contextmanager
+def given_rows(tables: Sequence[HostEmbedding], tokens: Tensor, rows: Sequence[Tensor]) -> Iterator[None]:
+    """In the block, ``tables`` answer ``tokens`` with ``rows``, if there are any."""
+    for table, own in zip(tables, rows, strict=False):
+        table.given = tokens, own
+    try:
+        yield
+    finally:
+        for table in tables:
+            table.given = None
 
 
 def lookup_tables(model: Any) -> list[nn.Embedding]:

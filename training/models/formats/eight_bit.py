@@ -10,8 +10,9 @@ Shape suffixes: N tokens, I inputs, O outputs, P inputs padded to whole blocks.
 """
 
 import functools
-from contextlib import nullcontext
+from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass
+from typing import Any
 
 import torch
 from torch import Tensor
@@ -19,7 +20,7 @@ from torch.nn import functional as F
 
 from gossamer.training.devices.capabilities import DeviceCapabilities, gpu_multiplies_integers
 from gossamer.training.devices.compiler import compiler_obstacle, prepare_triton
-from gossamer.training.models.formats.weight_format import Parts, Update, WeightFormat, with_update
+from gossamer.training.models.formats.weight_format import Parts, Rounded, Update, WeightFormat, with_update
 
 BLOCK = 64
 LARGEST = 127
@@ -54,24 +55,44 @@ class EightBitFormat(WeightFormat):
         return torch.cat([each.to(dtype) for each in slices])
 
     def multiply(self, inputs: Tensor, parts: Parts, update: Update | None, *, transposed: bool) -> Tensor:
+        if not transposed:
+            return self.multiply_rounded(self.rounded(inputs), parts, update, inputs.dtype)
         codes_OP, scales_O = parts["weight"].view(self.shape[0], -1), parts["scales"]
-        if _has_kernels(inputs):
-            from gossamer.training.models.formats import eight_bit_kernels as kernels
-
-            # Triton launches on the thread's current GPU, which need not be that of the tensors.
-            with nullcontext() if torch.compiler.is_compiling() else torch.cuda.device(inputs.device):
-                if transposed:
-                    return kernels.backward(inputs, codes_OP, scales_O, update, self.shape[1])
-                return kernels.forward(inputs, codes_OP, scales_O, update)
+        if _has_kernels(inputs.device, inputs.dtype):
+            with _current(inputs.device):
+                return _kernels().backward(inputs, codes_OP, scales_O, update, self.shape[1])  # type: ignore[no-any-return]
         with torch.autocast(inputs.device.type, enabled=False):
-            if transposed:
-                rounded, scales_N1 = _quantized(inputs * scales_O)
-                # The compiler would share a conversion that is written as in the forward pass.
-                product = _rotated(F.linear(rounded, codes_OP.T.float()))[:, : self.shape[1]] * scales_N1
-            else:
-                rounded, scales_N1 = _quantized(_rotated(inputs))
-                product = F.linear(rounded, codes_OP.float()).mul_(scales_N1).mul_(scales_O)
+            rounded, scales_N1 = _quantized(inputs * scales_O)
+            # The compiler would share a conversion that is written as in the forward pass.
+            product = _rotated(F.linear(rounded, codes_OP.T.float()))[:, : self.shape[1]] * scales_N1
         return with_update(product.to(inputs.dtype), update)
+
+    def rounded(self, inputs_NI: Tensor) -> Rounded:
+        if not _has_kernels(inputs_NI.device, inputs_NI.dtype):
+            return _quantized(_rotated(inputs_NI))
+        with _current(inputs_NI.device):
+            return _kernels().rounded(inputs_NI, None)  # type: ignore[no-any-return]
+
+    def multiply_rounded(
+        self, inputs: Rounded, parts: Parts, update: Update | None, dtype: torch.dtype
+    ) -> Tensor:
+        codes_OP, scales_O, device = (
+            parts["weight"].view(self.shape[0], -1),
+            parts["scales"],
+            inputs[0].device,
+        )
+        if _has_kernels(device, dtype):
+            with _current(device):
+                return _kernels().forward(*inputs, codes_OP, scales_O, update, dtype)  # type: ignore[no-any-return]
+        with torch.autocast(device.type, enabled=False):
+            product = F.linear(inputs[0], codes_OP.float()).mul_(inputs[1]).mul_(scales_O)
+        return with_update(product.to(dtype), update)
+
+    @staticmethod
+    def tune(device: torch.device) -> None:
+        if _has_kernels(device, torch.bfloat16):
+            with _current(device):
+                _kernels().choose_tile(device)
 
     @staticmethod
     def require() -> None:
@@ -91,10 +112,21 @@ class EightBitFormat(WeightFormat):
         return torch.float32 if device_type == "cpu" else torch.bfloat16
 
 
-def _has_kernels(inputs: Tensor) -> bool:
-    if inputs.dtype not in (torch.bfloat16, torch.float16) or not gpu_multiplies_integers(inputs.device):
+def _kernels() -> Any:
+    from gossamer.training.models.formats import eight_bit_kernels
+
+    return eight_bit_kernels
+
+
+def _current(device: torch.device) -> AbstractContextManager[Any]:
+    """Triton launches on the thread's current GPU, which need not be that of the tensors."""
+    return nullcontext() if torch.compiler.is_compiling() else torch.cuda.device(device)
+
+
+def _has_kernels(device: torch.device, dtype: torch.dtype) -> bool:
+    if dtype not in (torch.bfloat16, torch.float16) or not gpu_multiplies_integers(device):
         return False
-    return torch.compiler.is_compiling() or _has_compiler(inputs.device)
+    return torch.compiler.is_compiling() or _has_compiler(device)
 
 
 @functools.cache

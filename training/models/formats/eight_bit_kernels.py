@@ -7,6 +7,7 @@ transposes the weight first.
 Shape suffixes: N tokens, I inputs, O outputs, P inputs padded to whole blocks.
 """
 
+import math
 from typing import NamedTuple
 
 import torch
@@ -14,11 +15,14 @@ import triton
 import triton.language as tl
 from torch import Tensor
 
-from gossamer.training.models.formats.weight_format import Update
+from gossamer.training.devices import speed
+from gossamer.training.models.formats.eight_bit import BLOCK
+from gossamer.training.models.formats.weight_format import Rounded, Update
 
-BLOCK = 64
 TURNED_TILE = 128
 FEW_ROWS = 32
+LINES_MAX = 512
+"""The most blocks of a row that fit into a home card's shared memory. A longer row is read twice, in parts."""
 
 
 class Tile(NamedTuple):
@@ -33,18 +37,62 @@ FOR_FEW_ROWS = Tile(16, 64, 128, warps=4, stages=4)
 FOR_HOME_CARDS = Tile(256, 64, 64, warps=8, stages=3)
 FOR_HOPPER = Tile(128, 64, 128, warps=4, stages=3)
 """The fastest of nine tiles on an H200, over the products of an 8B model."""
+TILES = (
+    FOR_HOME_CARDS,
+    FOR_HOPPER,
+    Tile(128, 64, 64, warps=4, stages=4),
+    Tile(128, 128, 64, warps=8, stages=3),
+)
+TIMED_TOKENS, TIMED_SHAPE, TIMED_RANK = 2048, (4096, 4096), 128
+SPEED_UP_MIN = 1.03
+"""Another tile must beat the usual one by this factor. A choice by chance would lose the compiled code at restarts."""
+
+_fastest: dict[str, Tile] = {}
 
 
-def forward(inputs_NI: Tensor, codes_OP: Tensor, scales_O: Tensor, update: Update | None) -> Tensor:
-    outputs_NO = inputs_NI.new_empty(len(inputs_NI), len(codes_OP))
-    return _product(*_rounded(inputs_NI, None), codes_OP, scales_O, update, outputs_NO)
+def choose_tile(device: torch.device) -> None:
+    """Time the tiles on ``device`` once, and use the fastest from now on."""
+    if device.type in _fastest:
+        return
+    left, right = (
+        torch.randint(-127, 128, (rows, TIMED_SHAPE[1]), dtype=torch.int8, device=device)
+        for rows in (TIMED_TOKENS, TIMED_SHAPE[0])
+    )
+    scales, out = (
+        torch.ones(len(right), device=device),
+        left.new_empty(len(left), len(right), dtype=torch.bfloat16),
+    )
+    update = out.new_ones(len(left), TIMED_RANK), out.new_ones(len(right), TIMED_RANK).T
+
+    def seconds(tile: Tile) -> float:
+        try:
+            return speed.device_s(lambda: _product(left, scales, right, scales, update, out, tile), device)
+        except triton.OutOfResources:
+            return math.inf
+
+    usual = tile_of(device)
+    _fastest[device.type] = min(
+        TILES, key=lambda tile: seconds(tile) * (1 if tile == usual else SPEED_UP_MIN)
+    )
+
+
+def forward(
+    rounded_NP: Tensor,
+    scales_N: Tensor,
+    codes_OP: Tensor,
+    scales_O: Tensor,
+    update: Update | None,
+    dtype: torch.dtype,
+) -> Tensor:
+    outputs_NO = rounded_NP.new_empty(len(rounded_NP), len(codes_OP), dtype=dtype)
+    return _product(rounded_NP, scales_N, codes_OP, scales_O, update, outputs_NO)
 
 
 def backward(
     gradient_NO: Tensor, codes_OP: Tensor, scales_O: Tensor, update: Update | None, inputs: int
 ) -> Tensor:
-    rounded, scales_N = _rounded(gradient_NO, scales_O)
-    (outputs, padded), depth = codes_OP.shape, rounded.shape[1]
+    codes, scales_N = rounded(gradient_NO, scales_O)
+    (outputs, padded), depth = codes_OP.shape, codes.shape[1]
     codes_PO, a_RI, a_RP, rank = codes_OP.new_empty(padded, depth), None, None, 0
     if update is not None:
         a_RI, rank = update[1].contiguous(), len(update[1])
@@ -52,20 +100,31 @@ def backward(
     _turn[-(-padded // TURNED_TILE), -(-depth // TURNED_TILE)](
         codes_OP, codes_PO, a_RI, a_RP, outputs, inputs, padded, depth, rank, TURNED_TILE, BLOCK, num_warps=8
     )
-    return _product(rounded, scales_N, codes_PO, None, update, gradient_NO.new_empty(len(rounded), inputs))
+    return _product(codes, scales_N, codes_PO, None, update, gradient_NO.new_empty(len(codes), inputs))
 
 
-def _rounded(rows: Tensor, factors: Tensor | None) -> tuple[Tensor, Tensor]:
+def rounded(rows: Tensor, factors: Tensor | None) -> Rounded:
     """Multiply the columns by ``factors``, or else rotate them. Return the rows in INT8, and their scales."""
     count, width = rows.shape
     blocks = -(-width // BLOCK)
     codes = rows.new_empty(count, blocks * BLOCK, dtype=torch.int8)
     scales = rows.new_empty(count, dtype=torch.float32)
     lines = 16
-    while lines < blocks:
+    while lines < min(blocks, LINES_MAX):
         lines *= 2
     warps = min(max(4, lines // 16), 16)
-    _round[count,](rows.contiguous(), factors, codes, scales, width, blocks, lines, BLOCK, num_warps=warps)
+    _round[count,](
+        rows.contiguous(),
+        factors,
+        codes,
+        scales,
+        width,
+        blocks,
+        lines,
+        -(-blocks // lines),
+        BLOCK,
+        num_warps=warps,
+    )
     return codes, scales
 
 
@@ -76,10 +135,11 @@ def _product(
     scales: Tensor | None,
     update: Update | None,
     out: Tensor,
+    tile: Tile | None = None,
 ) -> Tensor:
     """Write ``left @ right.T`` to ``out``. Its columns are scaled by ``scales``, or else rotated with the update."""
     (height, width), depth = out.shape, left.shape[1]
-    tile = FOR_FEW_ROWS if height <= FEW_ROWS else tile_of(out.device)
+    tile = tile or (FOR_FEW_ROWS if height <= FEW_ROWS else tile_of(out.device))
     first, second = (None, None) if update is None else (update[0].contiguous(), update[1])
     rank, strides = (0, (0, 0)) if second is None else (len(second), second.stride())
     _multiply[-(-height // tile.height) * -(-width // (2 * tile.width)),](
@@ -94,7 +154,7 @@ def _product(
 
 def tile_of(device: torch.device) -> Tile:
     is_hopper = device.type == "cuda" and torch.cuda.get_device_properties(device).major == 9
-    return FOR_HOPPER if is_hopper else FOR_HOME_CARDS
+    return _fastest.get(device.type, FOR_HOPPER if is_hopper else FOR_HOME_CARDS)
 
 
 @triton.jit
@@ -116,21 +176,53 @@ def _round(
     width: tl.tensor,
     blocks: tl.tensor,
     LINES: tl.constexpr,
+    PARTS: tl.constexpr,
     BLOCK: tl.constexpr,
 ) -> None:
-    """One program holds a whole row, so that it is read once."""
+    """One program holds a whole row if it can, so that it is read once."""
     row = tl.program_id(0).to(tl.int64)
+    source, codes = source + row * width, codes + row * blocks * BLOCK
     columns = tl.arange(0, LINES)[:, None] * BLOCK + tl.arange(0, BLOCK)[None, :]
-    given = tl.load(source + row * width + columns, columns < width, 0.0)
+    if PARTS == 1:
+        values = _unrounded(source, factors, columns, width, BLOCK)
+        scale = _largest(values) / 127
+        _store_rounded(codes, values, scale, columns, blocks * BLOCK)
+    else:
+        scale = 0.0
+        for start in tl.range(0, PARTS * LINES * BLOCK, LINES * BLOCK, num_stages=1):
+            scale = tl.maximum(
+                scale, _largest(_unrounded(source, factors, start + columns, width, BLOCK)) / 127
+            )
+        for start in tl.range(0, PARTS * LINES * BLOCK, LINES * BLOCK, num_stages=1):
+            values = _unrounded(source, factors, start + columns, width, BLOCK)
+            _store_rounded(codes, values, scale, start + columns, blocks * BLOCK)
+    tl.store(scales + row, scale)
+
+
+@triton.jit
+def _unrounded(
+    source: tl.tensor, factors: tl.tensor, columns: tl.tensor, width: tl.tensor, BLOCK: tl.constexpr
+) -> tl.tensor:
+    given = tl.load(source + columns, columns < width, 0.0)
     if factors is None:
         values = tl.dot(given, _rotation(BLOCK, BLOCK).to(given.dtype))
     else:
         values = given.to(tl.float32) * tl.load(factors + columns, columns < width, 0.0)
-    # A maximum would skip NaN, which must reach the output.
-    scale = tl.max(tl.where(values == values, tl.abs(values), float("inf"))) / 127
-    rounded = tl.floor(values * (1 / tl.maximum(scale, 1e-30)) + 0.5)
-    tl.store(codes + row * blocks * BLOCK + columns, rounded.to(tl.int8), columns < blocks * BLOCK)
-    tl.store(scales + row, scale)
+    return values
+
+
+@triton.jit
+def _largest(values: tl.tensor) -> tl.tensor:
+    """A maximum would skip NaN, which must reach the output."""
+    return tl.max(tl.where(values == values, tl.abs(values), float("inf")))
+
+
+@triton.jit
+def _store_rounded(
+    codes: tl.tensor, values: tl.tensor, scale: tl.tensor, columns: tl.tensor, width: tl.tensor
+) -> None:
+    whole = tl.floor(values * (1 / tl.maximum(scale, 1e-30)) + 0.5)
+    tl.store(codes + columns, whole.to(tl.int8), columns < width)
 
 
 @triton.jit

@@ -73,6 +73,7 @@ def fault_of(kind: type[WeightFormat], device: torch.device) -> str | None:
         return weight_format.decode(parts(), torch.float32).cpu()
 
     def products() -> list[Tensor]:
+        kind.tune(device)
         x, dy, r, a_RI, b_OR = (each.to(device, dtype) for each in (inputs, gradient, reduced, a, b))
         return [
             weight_format.multiply(x, parts(), (r, b_OR.T), transposed=False),

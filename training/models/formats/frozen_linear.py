@@ -3,13 +3,25 @@
 Shape suffixes: N tokens, I inputs, O outputs, R rank.
 """
 
+import itertools
 from typing import Any, Self
 
 import torch
 from torch import Tensor, nn
 from torch.nn import functional as F
 
-from gossamer.training.models.formats.weight_format import Parts, WeightFormat
+from gossamer.training.models.formats.weight_format import Parts, Rounded, WeightFormat
+
+SAME_INPUTS = (("q_proj", "k_proj", "v_proj"), ("gate_proj", "up_proj"))
+"""The layers of a module that usually read the same tensor, in their order."""
+
+
+class _SharedInputs:
+    """What the first of such layers has rounded, until the last has used it."""
+
+    def __init__(self) -> None:
+        self.source: Tensor | None = None
+        self.rounded: Rounded | None = None
 
 
 class FrozenLinear(nn.Linear):
@@ -23,6 +35,8 @@ class FrozenLinear(nn.Linear):
         self.compute_dtype: torch.dtype | None = None
         """The dtype of the product without autocast. None means that of the input."""
         self.bias = layer.bias
+        self.shared: _SharedInputs | None = None
+        self.reads_first = self.reads_last = True
         self._is_transposed = not isinstance(layer, nn.Linear)
         parts = weight_format.parts()
         self.part_names = tuple(parts)
@@ -55,19 +69,33 @@ class FrozenLinear(nn.Linear):
     def forward(self, input: Tensor) -> Tensor:
         inputs_NI = input.reshape(-1, self.in_features).to(self._dtype_for(input))
         if torch.is_grad_enabled():
-            outputs_NO = _Product.apply(inputs_NI, None, None, None, self, *self.parts.values())
+            outputs_NO = _Product.apply(inputs_NI, None, None, None, None, None, self, *self.parts.values())
         else:
             outputs_NO = self.format.infer(inputs_NI, self.parts)
         return self._biased(outputs_NO.view(*input.shape[:-1], self.out_features), input)
 
-    def adapted(self, inputs_NI: Tensor, reduced_NR: Tensor, a_RI: Tensor, b_OR: Tensor) -> Tensor:
+    def adapted(
+        self, inputs_NI: Tensor, reduced_NR: Tensor, a_RI: Tensor, b_OR: Tensor, source: Tensor | None = None
+    ) -> Tensor:
         """Return the layer's output plus ``reduced_NR @ b_OR.T``.
 
         ``reduced_NR`` must be ``inputs_NI.detach() @ a_RI.T``, because the gradient of the inputs is computed here.
+        ``inputs_NI`` may be a view of a ``source`` that other layers read too.
         """
         dtype = self._dtype_for(inputs_NI)
-        operands = (each.to(dtype) for each in (inputs_NI, reduced_NR, a_RI.detach(), b_OR))
-        return self._biased(_Product.apply(*operands, self, *self.parts.values()), inputs_NI)
+        operands = [each.to(dtype) for each in (inputs_NI, reduced_NR, a_RI.detach(), b_OR)]
+        rounded = self._shared_rounding(operands[0].detach(), source) or (None, None)
+        return self._biased(_Product.apply(*operands, *rounded, self, *self.parts.values()), inputs_NI)
+
+    def _shared_rounding(self, inputs_NI: Tensor, source: Tensor | None) -> Rounded | None:
+        if (shared := self.shared) is None or source is None:
+            return None
+        if self.reads_first:
+            shared.source, shared.rounded = source, self.format.rounded(inputs_NI)
+        rounded = shared.rounded if shared.source is source else None
+        if self.reads_last:
+            shared.source = shared.rounded = None
+        return rounded
 
     def _dtype_for(self, input: Tensor) -> torch.dtype:
         device = input.device.type
@@ -85,6 +113,20 @@ def rounds_inputs(model: nn.Module) -> bool:
     return any(isinstance(each, FrozenLinear) and each.format.rounds_inputs for each in model.modules())
 
 
+def share_roundings(model: nn.Module) -> None:
+    """Let adapted layers that read the same tensor round it only once."""
+    for module, names in itertools.product(model.modules(), SAME_INPUTS):
+        layers: list[Any] = [getattr(getattr(module, name, None), "base_layer", None) for name in names]
+        if all(isinstance(each, FrozenLinear) and each.format.rounds_inputs for each in layers):
+            shared = _SharedInputs()
+            for layer in layers:
+                layer.shared, layer.reads_first, layer.reads_last = (
+                    shared,
+                    layer is layers[0],
+                    layer is layers[-1],
+                )
+
+
 class _Product(torch.autograd.Function):
     """Saves neither a decoded weight nor the inputs. Each pass adds the adapter's update within its product."""
 
@@ -95,6 +137,8 @@ class _Product(torch.autograd.Function):
         reduced_NR: Any,
         a_RI: Any,
         b_OR: Any,
+        codes_NP: Any,
+        scales_N: Any,
         layer: FrozenLinear,
         *parts: Tensor,
     ) -> Tensor:
@@ -102,6 +146,8 @@ class _Product(torch.autograd.Function):
         ctx.save_for_backward(reduced_NR, a_RI, b_OR, *parts)
         update = None if reduced_NR is None else (reduced_NR, b_OR.T)
         named = dict(zip(layer.part_names, parts, strict=True))
+        if codes_NP is not None:
+            return layer.format.multiply_rounded((codes_NP, scales_N), named, update, inputs_NI.dtype)
         return layer.format.multiply(inputs_NI, named, update, transposed=False)
 
     @staticmethod
@@ -114,4 +160,4 @@ class _Product(torch.autograd.Function):
             update = None if of_reduced is None else (of_reduced, a_RI)
             named = dict(zip(ctx.names, parts, strict=True))
             of_inputs = ctx.format.multiply(gradient_NO, named, update, transposed=True)
-        return of_inputs, of_reduced, None, of_b, None, *(None for _ in parts)
+        return of_inputs, of_reduced, None, of_b, None, None, None, *(None for _ in parts)

@@ -19,6 +19,9 @@ type Parts = Mapping[str, Tensor]
 type Update = tuple[Tensor, Tensor]
 """Two thin matrices, whose product an adapter adds to that of the frozen one."""
 
+type Rounded = tuple[Tensor, Tensor]
+"""Inputs as whole numbers, and the scale of each row."""
+
 
 @dataclass(frozen=True)
 class WeightFormat(ABC):
@@ -57,9 +60,22 @@ class WeightFormat(ABC):
         The compiler must not see a decoded weight, because it would keep that for the backward pass.
         """
 
+    def rounded(self, inputs_NI: Tensor) -> Rounded:
+        """Only a format that ``rounds_inputs`` has this and the next. Layers with the same inputs share the result."""
+        raise NotImplementedError
+
+    def multiply_rounded(
+        self, inputs: Rounded, parts: Parts, update: Update | None, dtype: torch.dtype
+    ) -> Tensor:
+        raise NotImplementedError
+
     def infer(self, inputs_NI: Tensor, parts: Parts) -> Tensor:
         """Multiply outside training, where there may be only a few tokens."""
         return self.multiply(inputs_NI, parts, None, transposed=False)
+
+    @staticmethod  # noqa: B027
+    def tune(device: torch.device) -> None:
+        """Choose the fastest kernels for ``device``, if there is a choice."""
 
     @staticmethod
     @abstractmethod

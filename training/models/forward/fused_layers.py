@@ -46,7 +46,7 @@ def adapted_forward(layer: Any, inputs: Tensor) -> Tensor:
     if not _can_fuse(layer, inputs):
         return _original(layer, inputs)
     inputs_NI = inputs.reshape(-1, inputs.shape[-1])
-    outputs_NO = _with_update(layer, inputs_NI, _reduced(layer, inputs_NI))
+    outputs_NO = _with_update(layer, inputs_NI, _reduced(layer, inputs_NI), inputs)
     return outputs_NO.view(*inputs.shape[:-1], outputs_NO.shape[-1])
 
 
@@ -131,19 +131,28 @@ def _weighted(values: Tensor, weight: Tensor | None) -> Tensor:
 
 def _can_fuse(layer: Any, inputs: Tensor) -> bool:
     """Without autocast, the adapters of a 16-bit model compute in fp32, and need the cast."""
-    has_same_dtype = inputs.dtype == layer.lora_A[ADAPTER].weight.dtype
-    return torch.is_grad_enabled() and (has_same_dtype or torch.is_autocast_enabled(inputs.device.type))
+    is_cast = torch.is_autocast_enabled(inputs.device.type)
+    return torch.is_grad_enabled() and (is_cast or inputs.dtype == layer.lora_A[ADAPTER].weight.dtype)
+
+
+def _adapter_of(layer: Any) -> tuple[Tensor, Tensor, float]:
+    """Return both matrices and their scale. ``training.inner.half_adapters`` may have provided scaled copies."""
+    if (copies := getattr(layer, "half_weights", None)) is not None:
+        return copies[0], copies[1], 1.0
+    return layer.lora_A[ADAPTER].weight, layer.lora_B[ADAPTER].weight, layer.scaling[ADAPTER]
 
 
 def _reduced(layer: Any, inputs_NI: Tensor) -> Tensor:
     is_quantized = isinstance(layer.base_layer, FrozenLinear)  # It computes the whole gradient of its inputs.
-    return F.linear(inputs_NI.detach() if is_quantized else inputs_NI, layer.lora_A[ADAPTER].weight)
+    a_RI, _, _ = _adapter_of(layer)
+    return F.linear(inputs_NI.detach() if is_quantized else inputs_NI, a_RI)
 
 
-def _with_update(layer: Any, inputs_NI: Tensor, reduced_NR: Tensor) -> Tensor:
-    base, b_OR, scale = layer.base_layer, layer.lora_B[ADAPTER].weight, layer.scaling[ADAPTER]
+def _with_update(layer: Any, inputs_NI: Tensor, reduced_NR: Tensor, source: Tensor | None = None) -> Tensor:
+    """``inputs_NI`` is a view of ``source``, which other layers may read too."""
+    base, (a_RI, b_OR, scale) = layer.base_layer, _adapter_of(layer)
     if isinstance(base, FrozenLinear):
-        return base.adapted(inputs_NI, reduced_NR, layer.lora_A[ADAPTER].weight, b_OR * scale)
+        return base.adapted(inputs_NI, reduced_NR, a_RI, b_OR if scale == 1 else b_OR * scale, source)
     outputs_NO: Tensor = base(inputs_NI)
     return outputs_NO.addmm_(reduced_NR.to(outputs_NO.dtype), b_OR.to(outputs_NO.dtype).T, alpha=scale)
 

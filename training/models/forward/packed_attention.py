@@ -1,7 +1,7 @@
 """Causal attention within the documents of packed rows, without a dense mask.
 
 Given a mask, PyTorch cannot use FlashAttention, and computes the scores of every pair of tokens in a row. The kernels
-here take the documents' lengths instead. Each is compared with masked attention before its first use.
+here take the documents' offsets instead. Each is compared with masked attention before its first use.
 
 This wraps the two functions that transformers registers as ``sdpa``. Inside ``attending_within``, the one that builds
 masks returns ``Documents``, which the model passes to the other like any mask. Elsewhere both behave as before.
@@ -13,9 +13,9 @@ import contextlib
 import functools
 from collections.abc import Callable, Iterator, Sequence
 from contextvars import ContextVar
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from itertools import accumulate
-from typing import Any
+from typing import Any, NamedTuple
 
 import structlog
 import torch
@@ -23,51 +23,76 @@ from torch import Tensor
 from torch.nn import functional as F
 
 from gossamer.training.devices import agreement
+from gossamer.training.devices.capabilities import gpu_multiplies_bf16
+from gossamer.training.devices.compiler import compiler_obstacle
 from gossamer.training.models.forward.grouped_attention import attention_dtype
-from gossamer.training.models.huggingface import attention_registries
+from gossamer.training.models.huggingface import attention_registries, masking_module
 
 CHECKED_LENGTHS = (70, 1, 150, 35)
 """The documents with which kernels are checked. They start and end inside the kernels' tiles."""
 CHECKED_WINDOW = 40
 PADDING_FACTOR_MAX = 4
+DOCUMENTS_MIN, DOCUMENTS_FACTOR = 16, 4
+"""In fixed shapes, empty documents fill their number up to 16, 64, 256 and so on."""
 
 log = structlog.get_logger()
 
 type Heads = tuple[tuple[int, int], ...]
 """The number and the size of the heads of the queries, the keys and the values."""
 
-_with_flash_attention: dict[tuple[torch.dtype, Heads], None] = {}
-"""The cases in which it has passed its self-test. The compiler can read this, but cannot run the test."""
-_positions: ContextVar[Tensor | None] = ContextVar("positions", default=None)
+_compilable: dict[tuple[torch.dtype, Heads, bool], Kernel] = {}
+"""The kernels that have passed their self-test, without or with a window. The compiler cannot run that itself."""
+_attended: ContextVar[tuple[Bounds, Tensor] | None] = ContextVar("attended", default=None)
+
+
+class Bounds(NamedTuple):
+    """Where the documents of a micro-batch begin and end."""
+
+    offsets: Tensor
+    """The index of each document's first token, followed by the number of tokens. In int32."""
+    lengths: tuple[int, ...] | None
+    """None in fixed shapes, where the host must not know them."""
+
+    @classmethod
+    def of(cls, positions_BT: Tensor, *, is_fixed: bool = False) -> Bounds:
+        """The offsets are on the device of ``positions_BT``."""
+        lengths, slots = document_lengths(positions_BT), DOCUMENTS_MIN
+        while slots < len(lengths):
+            slots *= DOCUMENTS_FACTOR
+        empty = [0] * (slots - len(lengths)) if is_fixed else []
+        return cls(_offsets_of([*lengths, *empty], positions_BT.device), None if is_fixed else tuple(lengths))
 
 
 @dataclass(frozen=True, slots=True)
 class Documents:
-    lengths: Sequence[int]
+    lengths: Sequence[int] | None
     offsets: Tensor
-    """The index of each document's first token, followed by the number of tokens. In int32, on the device."""
+    """As in ``Bounds``, and on the device."""
+    row_length: int
     dense_mask: Callable[[], Tensor | None]
     window: int | None
-    """The number of tokens that each token sees, including itself, if a document is longer."""
-    may_slide: bool = False
-    """True if other documents in such rows could have a ``window``."""
-
-    @property
-    def is_uneven(self) -> bool:
-        """The memory-efficient kernel's backward pass takes memory as if all documents were as long as the longest."""
-        return len(self.lengths) * max(self.lengths) > PADDING_FACTOR_MAX * sum(self.lengths)
+    """The number of tokens that each token sees, including itself, if a row is longer."""
 
     @classmethod
-    def of(
-        cls,
-        lengths: Sequence[int],
-        device: torch.device,
-        dense_mask: Callable[[], Tensor | None],
-        window: int | None = None,
-    ) -> Documents:
-        offsets = torch.tensor([0, *accumulate(lengths)], dtype=torch.int32, device=device)
-        torch._dynamo.maybe_mark_dynamic(offsets, 0)
-        return cls(lengths, offsets, functools.cache(dense_mask), window)
+    def of(cls, lengths: Sequence[int], device: torch.device, window: int | None = None) -> Documents:
+        return cls(lengths, _offsets_of(lengths, device), sum(lengths), lambda: None, window)
+
+    @property
+    def known_lengths(self) -> list[int]:
+        assert self.lengths is not None
+        return list(self.lengths)
+
+    @property
+    def suits_efficient_attention(self) -> bool:
+        """Its backward pass takes memory as if all documents were as long as the longest, and it has no window."""
+        lengths, longest = self.known_lengths, max(self.known_lengths)
+        return len(lengths) * longest <= PADDING_FACTOR_MAX * sum(lengths) and longest <= (
+            self.window or longest
+        )
+
+
+def _offsets_of(lengths: Sequence[int], device: torch.device) -> Tensor:
+    return torch.tensor([0, *accumulate(lengths)], dtype=torch.int32, device=device)
 
 
 type Kernel = Callable[[Tensor, Tensor, Tensor, Documents, float | None], Tensor]
@@ -80,7 +105,7 @@ def flash_attention(
     """Needs 16 bits, an Ampere GPU or later, and a recent build of PyTorch with FlashAttention."""
     from torch.nn.attention.varlen import varlen_attn
 
-    offsets, longest = documents.offsets, max(documents.lengths)
+    offsets, longest = documents.offsets, documents.row_length
     outputs = varlen_attn(
         query,
         key,
@@ -97,11 +122,24 @@ def flash_attention(
     return outputs
 
 
+def flex_attention(
+    query: Tensor, key: Tensor, value: Tensor, documents: Documents, scale: float | None
+) -> Tensor:
+    """Needs Triton, with which it is compiled at its first use."""
+    from gossamer.training.models.forward.flex_documents import attend
+
+    return attend(query, key, value, documents.offsets, documents.window, scale)
+
+
+FIXED_KERNELS = (flash_attention, flex_attention)
+"""They read nothing but the offsets, so the same compiled or recorded code serves any documents."""
+
+
 def efficient_attention(
     query: Tensor, key: Tensor, value: Tensor, documents: Documents, scale: float | None
 ) -> Tensor:
-    """The kernel that PyTorch uses for nested tensors on older GPUs, in fp32, and on Windows. It has no window."""
-    offsets, longest = documents.offsets, max(documents.lengths)
+    """The kernel that PyTorch uses for nested tensors on older GPUs, and in fp32."""
+    offsets, longest = documents.offsets, max(documents.known_lengths)
     outputs: Tensor = torch.ops.aten._efficient_attention_forward(
         *(_with_heads(each, query.shape[1])[None] for each in (query, key, value)),
         bias=None,
@@ -121,29 +159,33 @@ def attention_by_document(
     query: Tensor, key: Tensor, value: Tensor, documents: Documents, scale: float | None
 ) -> Tensor:
     """One call for each document. On a GPU, launching so many kernels would cost more than it saves."""
-    split, outputs = (torch.split(each, list(documents.lengths)) for each in (query, key, value)), []
-    for length, *parts in zip(documents.lengths, *split, strict=True):
+    split, outputs = (torch.split(each, documents.known_lengths) for each in (query, key, value)), []
+    for length, *parts in zip(documents.known_lengths, *split, strict=True):
         is_causal = length <= (documents.window or length)
         mask = None if is_causal else _visible(length, documents.window).to(query.device)
         outputs.append(_attend(*parts, attn_mask=mask, is_causal=is_causal, scale=scale, enable_gqa=True))
     return torch.cat(outputs)
 
 
-def kernels_for(device: torch.device) -> list[Kernel]:
+def kernels_for(device: torch.device, dtype: torch.dtype = torch.bfloat16) -> list[Kernel]:
     """Return the kernels to try, fastest first. An Apple GPU would compile and keep a graph for every length."""
-    by_type: dict[str, list[Kernel]] = {"cuda": [flash_attention, efficient_attention], "mps": []}
-    return by_type.get(device.type, [attention_by_document])
+    if device.type != "cuda":
+        return [] if device.type == "mps" else [attention_by_document]
+    # Triton leaves the tensor cores of earlier cards unused.
+    has_flex = dtype != torch.float32 and gpu_multiplies_bf16(device) and not compiler_obstacle(device)
+    return [flash_attention, *[flex_attention] * has_flex, efficient_attention]
 
 
 @contextlib.contextmanager
-def attending_within(positions_BT: Tensor) -> Iterator[None]:
+def attending_within(bounds: Bounds, positions_BT: Tensor) -> Iterator[None]:
     """Use the kernels for a model that this thread calls in the block with these position ids."""
     _register()
-    token = _positions.set(positions_BT)
+    torch._dynamo.maybe_mark_dynamic(bounds.offsets, 0)
+    token = _attended.set((bounds, positions_BT))
     try:
         yield
     finally:
-        _positions.reset(token)
+        _attended.reset(token)
 
 
 def document_lengths(positions_BT: Tensor) -> list[int]:
@@ -158,21 +200,32 @@ def document_lengths(positions_BT: Tensor) -> list[int]:
 def _register() -> None:
     for registry, wrapper in zip(attention_registries(), (_mask, _attention), strict=True):
         registry.register("sdpa", functools.partial(wrapper, registry["sdpa"]))
+    masking = masking_module()
+    masking.find_packed_sequence_indices = functools.partial(_numbered, masking.find_packed_sequence_indices)
+
+
+def _numbered(original: Callable[[Tensor], Tensor | None], positions_BT: Tensor) -> Tensor | None:
+    """Number the documents for a dense mask. transformers would ask the device whether any row has several."""
+    if (attended := _attended.get()) is None:
+        return original(positions_BT)
+    if len(attended[0].lengths or ()) == len(positions_BT):
+        return None
+    return (positions_BT.diff(prepend=positions_BT[:, :1] - 1) != 1).cumsum(1)
 
 
 def _mask(original: Callable[..., Tensor | None], *args: Any, **options: Any) -> Documents | Tensor | None:
     dense_mask = functools.partial(original, *args, **options)
-    positions_BT = _positions.get()
+    attended = _attended.get()
     has_own_pattern = options.get("use_vmap") or "allow_is_bidirectional_skip" in options
-    if positions_BT is None or has_own_pattern or options.get("attention_mask") is not None:
+    if attended is None or has_own_pattern or options.get("attention_mask") is not None:
         return dense_mask()
-    lengths, window = document_lengths(positions_BT), options.get("local_size")
-    if not window or window >= max(lengths):
-        may_slide = 0 < (window or 0) < positions_BT.shape[1]
-        return replace(Documents.of(lengths, positions_BT.device, dense_mask), may_slide=may_slide)
-    if window == getattr(options.get("config"), "attention_chunk_size", None):  # Chunks do not slide.
-        return dense_mask()
-    return replace(Documents.of(lengths, positions_BT.device, dense_mask, window), may_slide=True)
+    (offsets, lengths), length = attended[0], attended[1].shape[1]
+    window = size if 0 < (size := options.get("local_size") or 0) < length else None
+    if window and window == getattr(options.get("config"), "attention_chunk_size", None):
+        if window < max(lengths or [length]):  # Chunks do not slide.
+            return dense_mask()
+        window = None
+    return Documents(lengths, offsets, length, functools.cache(dense_mask), window)
 
 
 def _attention(
@@ -193,13 +246,11 @@ def _attention(
     changes_scores = any(options.get(name) is not None for name in ("position_bias", "softcap"))
     is_plain = not (args or changes_scores or options.get("dropout")) and key.shape[2] == query.shape[2]
     heads = tuple((each.shape[1], each.shape[3]) for each in tensors)
-    is_compiling = torch.compiler.is_compiling()
-    if is_compiling and is_plain and not attention_mask.may_slide and (given, heads) in _with_flash_attention:
-        # It needs only a bound on the lengths, so one graph serves all batches.
-        bounded = Documents([query.shape[2]], attention_mask.offsets, lambda: None, None)
-        return _through(flash_attention, tensors, bounded, given, options.get("scaling")), None
     attend = _attend_within_documents
-    if is_compiling:  # A graph would hold only for these documents' lengths.
+    if torch.compiler.is_compiling():
+        if is_plain and (kernel := _compilable.get((given, heads, bool(attention_mask.window)))):
+            return _through(kernel, tensors, attention_mask, given, options.get("scaling")), None
+        # A graph would hold only for these documents' lengths.
         attend = torch.compiler.disable(attend)  # type: ignore[no-untyped-call]
     return attend(
         original, module, tensors, attention_mask, given, heads if is_plain else None, args, options
@@ -236,11 +287,15 @@ def _kernel_for(
     documents: Documents, device: torch.device, dtype: torch.dtype, heads: Heads
 ) -> Kernel | None:
     kernel = checked_kernel(device, dtype, heads)
-    if kernel is flash_attention:
-        _with_flash_attention.setdefault((dtype, heads))
-    if kernel is efficient_attention and (documents.is_uneven or documents.window):
+    if kernel and kernel is not efficient_attention and documents.window:
+        kernel = checked_kernel(device, dtype, heads, CHECKED_WINDOW)
+    if kernel in FIXED_KERNELS:
+        _compilable[dtype, heads, bool(documents.window)] = kernel
+    elif documents.lengths is None or (
+        kernel is efficient_attention and not documents.suits_efficient_attention
+    ):
         return None
-    return checked_kernel(device, dtype, heads, CHECKED_WINDOW) if kernel and documents.window else kernel
+    return kernel
 
 
 @functools.cache
@@ -248,9 +303,9 @@ def checked_kernel(
     device: torch.device, dtype: torch.dtype, heads: Heads, window: int | None = None
 ) -> Kernel | None:
     """Return the first kernel that agrees with masked attention, if any."""
-    documents = Documents.of(CHECKED_LENGTHS, device, lambda: None, window)
 
     def run(kernel: Kernel) -> list[Tensor]:
+        documents = Documents.of([*CHECKED_LENGTHS, *[0, 0] * (kernel in FIXED_KERNELS)], device, window)
         samples = (agreement.sample(sum(CHECKED_LENGTHS), *each, seed=n + 1) for n, each in enumerate(heads))
         query, key, value = inputs = [each.to(device, dtype).requires_grad_() for each in samples]
         # The caller may be a checkpointed layer, whose hooks must not see these tensors.
@@ -261,7 +316,7 @@ def checked_kernel(
             return agreement.with_gradients(kernel(query, key, value, documents, 0.1), inputs)
 
     reasons: dict[str, str] = {}
-    for kernel in kernels_for(device):
+    for kernel in kernels_for(device, dtype):
         reason = agreement.disagreement(functools.partial(run, kernel), lambda: run(_masked_attention), dtype)
         if reason is None:
             log.info("packed rows attend without a mask", kernel=kernel.__name__, **reasons)
@@ -277,7 +332,7 @@ def checked_kernel(
 def _masked_attention(
     query: Tensor, key: Tensor, value: Tensor, documents: Documents, scale: float | None
 ) -> Tensor:
-    mask = torch.block_diag(*(_visible(length, documents.window) for length in documents.lengths))  # type: ignore[no-untyped-call]
+    mask = torch.block_diag(*(_visible(length, documents.window) for length in documents.known_lengths))  # type: ignore[no-untyped-call]
     tensors = (_with_heads(each, query.shape[1]) for each in (query, key, value))
     return _attend(*tensors, attn_mask=mask.to(query.device), scale=scale)
 

@@ -21,11 +21,12 @@ from torch import Tensor, nn
 
 from gossamer.training.devices.agreement import reason_of
 from gossamer.training.models.definition.config_faults import causal_setting
+from gossamer.training.models.definition.host_tables import HostEmbedding, given_rows, host_tables, rows_of
 from gossamer.training.models.definition.pretrained_config import faulty_config
 from gossamer.training.models.forward.grouped_attention import repeat_grouped_heads
 from gossamer.training.models.forward.head_product import use_head_product
 from gossamer.training.models.forward.output_head import OutputHead, probe_output_head
-from gossamer.training.models.forward.packed_attention import attending_within, kernels_for
+from gossamer.training.models.forward.packed_attention import Bounds, attending_within, kernels_for
 from gossamer.training.models.forward.separate_documents import (
     LAYER_FILL_MIN,
     MODEL_FILL_MIN,
@@ -60,6 +61,9 @@ class PackedInputs(NamedTuple):
     """Indices (n,) into the flattened tokens for which logits are needed. None means all."""
     skips_head: bool = False
     """If True, the model returns the input of its output head instead of logits. See ``output_head_of``."""
+    bounds: Bounds | None = None
+    rows: tuple[Tensor, ...] = ()
+    """The result of ``looked_up``. Without these last two, a pass computes them itself, and waits for the device."""
 
 
 def take_packed_inputs(model: Any) -> None:
@@ -118,6 +122,11 @@ def packs_documents(model: Any) -> bool:
     return bool(model.forward.packs and not model.forward.separates_in_layers)
 
 
+def looked_up(model: Any, tokens: Tensor) -> tuple[Tensor, ...]:
+    """Return the rows of ``tokens`` in the tables that ``model`` keeps on the host."""
+    return rows_of(model.forward.host_tables, tokens)
+
+
 def output_head_of(model: Any) -> OutputHead | None:
     """Return the head that turns a ``skips_head`` result into logits, or None if the head cannot be separated."""
     head: OutputHead | None = model.forward.output_head
@@ -155,6 +164,10 @@ class _PackedForward:
         inputs = PackedInputs(indices[None], None, indices[-1:])
         return probe_output_head(self._model, functools.partial(self._logits, inputs))
 
+    @functools.cached_property
+    def host_tables(self) -> list[HostEmbedding]:
+        return host_tables(self._model)
+
     def isolates_documents(self) -> bool:
         """Return whether the logits of a second document depend on its own tokens and not on the first one's.
 
@@ -177,7 +190,7 @@ class _PackedForward:
         if inputs.positions is not None:
             kwargs["position_ids"] = inputs.positions
             if self.is_unmasked and torch.is_grad_enabled():
-                attention = attending_within(inputs.positions)
+                attention = attending_within(inputs.bounds or Bounds.of(inputs.positions), inputs.positions)
             if self.separates_in_layers:
                 kwargs["separate_documents"] = SeparateDocuments(inputs.positions, None, LAYER_FILL_MIN)
             if self._needs_mask:
@@ -187,7 +200,7 @@ class _PackedForward:
         head_inputs: list[Tensor] = []
         self._head_inputs = head_inputs if inputs.skips_head else None
         try:
-            with attention:
+            with attention, given_rows(self.host_tables if inputs.rows else (), inputs.tokens, inputs.rows):
                 logits: Tensor = self._forward(**kwargs).logits
         finally:
             self._logit_indices = self._head_inputs = None
@@ -203,7 +216,7 @@ class _PackedForward:
         return (hidden, *args[1:])
 
     def _logits_of_separate_documents(self, inputs: PackedInputs, positions: Tensor) -> Tensor:
-        tokens, _, indices, skips_head = inputs
+        tokens, indices, skips_head = inputs.tokens, inputs.logit_indices, inputs.skips_head
         if indices is not None and not len(indices):
             return self._logits(PackedInputs(tokens, None, indices, skips_head))
         documents = SeparateDocuments(positions, indices, MODEL_FILL_MIN)
