@@ -25,14 +25,14 @@ def data_text(spec: RunSpec) -> str:
 
 
 def shared_text(spec: RunSpec) -> str:
-    return " and ".join(_source_text(source) for source, _ in spec.shared_sources)
+    return " and ".join(source_text(source) for source, _ in spec.shared_sources)
 
 
 def share_text(share: float) -> str:
     return f"{100 * share:.3g}% of the tokens" if share else "only measured"
 
 
-def _source_text(shared: SharedDataSpec) -> str:
+def source_text(shared: SharedDataSpec) -> str:
     """Return the description, the size and the origin of shared data."""
     origin = "the founder's files"
     if shared.name and shared.revision:

@@ -1,6 +1,7 @@
 """NodeStatus: an immutable snapshot of a node, shared by ``status``, ``--json``, the live views and tests."""
 
 from collections.abc import Mapping, Sequence
+from datetime import UTC, datetime
 from enum import StrEnum
 from typing import Literal
 
@@ -492,6 +493,21 @@ class NoticeStatus(msgspec.Struct, frozen=True):
     age_s: float
 
 
+class PlanChange(msgspec.Struct, frozen=True):
+    step: int
+    """The steps of the whole run before it."""
+    unix_s: int
+    by: str
+    """The label of the steward."""
+    what: str
+    """It may hold any characters."""
+
+    @property
+    def text(self) -> str:
+        when = f"{datetime.fromtimestamp(self.unix_s, UTC):%Y-%m-%d %H:%M} UTC"
+        return f"changed at step {self.step:,} by {self.by}, {when}: {self.what}"
+
+
 def stewards_text(peers: Sequence[str], names: Mapping[str, str]) -> str:
     """Describe who decides about a run, for a volunteer. Returns an empty string if its members vote."""
     labels = ", ".join(member_label(peer, names.get(peer, "")) for peer in peers)
@@ -637,6 +653,8 @@ class NodeStatus(msgspec.Struct, frozen=True, kw_only=True):
     mapped: list[str] = []
     """External addresses that the router reports as forwarded to this node."""
     run_id: str
+    first_run_id: str = ""
+    """The id in invites. It differs from ``run_id`` after a change of plan."""
     run_name: str
     model: str = ""
     """The base model's name, or the kind of a built-in model; empty until the run spec is known."""
@@ -680,6 +698,8 @@ class NodeStatus(msgspec.Struct, frozen=True, kw_only=True):
     """Digest of the held-out data, hex. Losses of nodes with the same digest are comparable."""
     step: int
     """May exceed ``steps_total``: a member that is done keeps training while it waits for slower ones."""
+    earlier_steps: int = 0
+    """This member's steps before the last change of plan, which ``step`` does not count."""
     steps_total: int
     """0 if the run has no fixed length, because the members' own programs train it."""
     run_step: int | None = None
@@ -757,10 +777,15 @@ class NodeStatus(msgspec.Struct, frozen=True, kw_only=True):
     """This and ``rollback`` are None unless the run sets ``merge.robust``."""
     rollback: RollbackStatus | None = None
     stewards: StewardStatus | None = None
+    """None if the members decide by vote."""
     notice: NoticeStatus | None = None
     changed_at: float | None = None
     """After a change of plan, the share of the work that was done by then."""
-    """None if the members decide by vote."""
+    changes: list[PlanChange] = []
+    change_marks: list[int] = []
+    """The places of the changes in this node's curves."""
+    is_changing: bool = False
+    """True while the node leaves a plan for the next."""
     refusals: dict[str, int]
     """Rejections by reason: malformed, signature, wrong-run, hash, non-finite, norm and so on."""
     checkpoint_step: int
@@ -808,6 +833,11 @@ class NodeStatus(msgspec.Struct, frozen=True, kw_only=True):
     def is_all_paused(self) -> bool:
         """True if neither this node nor any other member trains, because of pauses."""
         return self.pause is not None and all(peer.phase for peer in self.peers if peer.state == "alive")
+
+    @property
+    def chart_step(self) -> int:
+        """This member's place in the curves, which go on across changes of plan."""
+        return self.step + (self.change_marks[-1] if self.change_marks else 0)
 
     @property
     def is_custom(self) -> bool:
@@ -895,6 +925,8 @@ def pause_advice(pause: PauseStatus) -> str:
 
 
 def phase_text(status: NodeStatus) -> str:
+    if status.is_changing:
+        return "changing the plan"
     if status.pause is not None and status.phase not in ("finished", "stopping"):
         return "keeping" if status.is_keeper else status.pause.stage
     if status.measuring_so_far:

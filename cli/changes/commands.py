@@ -8,7 +8,7 @@ from rich.text import Text
 
 from gossamer.cli.common import CommandContext, path_option
 from gossamer.cli.inputs.confirmation import agrees
-from gossamer.cli.inputs.data_options import ColumnsOption, PairColumnsOption, single_data
+from gossamer.cli.inputs.data_options import ColumnsOption, PairColumnsOption, parse_weights, single_data
 from gossamer.cli.inputs.durations import parse_time_s
 from gossamer.cli.inputs.length_options import EpochsOption
 from gossamer.cli.inputs.new_run_options import (
@@ -40,6 +40,20 @@ def change(
         ),
     ] = None,
     columns: ColumnsOption = None,
+    remove: Annotated[
+        list[str] | None,
+        typer.Option(
+            "--remove",
+            metavar="SOURCE|PATH",
+            help="Withdraw a source by its label, or the text of these files. Members delete their copies.",
+        ),
+    ] = None,
+    mix: Annotated[
+        str | None,
+        typer.Option(
+            "--mix", metavar="WEIGHTS", help="A weight for each source after the change, such as 60,30,10."
+        ),
+    ] = None,
     learning_rate: Annotated[
         float | None,
         typer.Option(
@@ -62,22 +76,29 @@ def change(
     question: QuestionOption = None,
     data_source: DataSourceOption = None,
     data_license: DataLicenseOption = None,
+    undo: Annotated[
+        bool, typer.Option("--undo", help="Return to the weights and the plan from before the last change.")
+    ] = False,
     yes: Annotated[bool, typer.Option("--yes", "-y", help="Do not ask.")] = False,
 ) -> None:
     """Change the plan of the running node's run. All members follow by themselves.
 
-    The run keeps its weights, its place in the schedule and its invites. A length counts from now. Only a steward,
+    The run keeps its weights, its history and its invites. A length counts from now. Only a steward,
     or the founder of a private run, can do this.
     """
-    from gossamer.cli.changes.view import change_rows, cost_rows, rows_text
-    from gossamer.node.changes.planning import ChangeRequest, plan_change
+    from gossamer.cli.changes.view import plan_rows, rows_text
+    from gossamer.node.changes.planning import ChangeRequest, plan_change, plan_undo
     from gossamer.node.daemon.control.socket import Change, GetStatus
+    from gossamer.node.daemon.own_data import OwnData
+    from gossamer.node.shared_data.records import discarded_on_error
 
     if sum(each is not None for each in (steps, epochs, time_s)) > 1:
         raise typer.BadParameter("--steps, --epochs and --for each set the length; give only one")
     status, home = common.request("status", GetStatus(), result_type=NodeStatus), common.home
     request = ChangeRequest(
         data=single_data(paths),
+        removed=tuple(remove or ()),
+        weights=parse_weights(mix) if mix else (),
         length=LengthRequest(steps=steps, epochs=epochs, time_s=time_s),
         learning_rate=learning_rate,
         pairs=pairs,
@@ -85,21 +106,34 @@ def change(
         questions=tuple(question or ()),
         card=card_of(None, data_source, data_license),
     )
+    if undo and request != ChangeRequest():
+        raise typer.BadParameter("--undo takes no other option: undo first, and then make the next change")
     common.show_log(brief=True)
-    with common.activity("planning the change"):
-        plan = plan_change(home, status, request, PlanningFlags(columns=columns).load(common))
-    if not (rows := change_rows(plan.before, plan.after)):
-        raise UsageError(
-            "nothing would change: name what should, such as --data PATH or --learning-rate RATE"
-        )
-    common.hint(rows_text([*rows, *cost_rows(plan)]))
-    if not yes and not agrees("Change the plan for all members?"):
-        raise GossamerError("the plan was not changed", fix="to change it without a question, add --yes")
-    decided = Change(run=bytes.fromhex(status.run_id), spec=canonical_bytes(plan.after), done=plan.done)
+    config = PlanningFlags(columns=columns).load(common)
+    with discarded_on_error(home.runs_folder):
+        with common.activity("planning the change"):
+            plan = plan_undo(home, status) if undo else plan_change(home, status, request, config)
+            if plan.added:
+                OwnData(home, config, plan.after).refuse_protected_records()
+        if not (rows := plan_rows(plan, status)):
+            raise UsageError(
+                "nothing would change: name what should, such as --data PATH or --learning-rate RATE"
+            )
+        common.hint(rows_text(rows))
+        if not yes and not agrees(
+            f"Change the plan for all members{', despite the warning' * bool(plan.warnings)}?"
+        ):
+            raise GossamerError("the plan was not changed", fix="to change it without a question, add --yes")
+    decided = Change(
+        run=bytes.fromhex(status.run_id), spec=canonical_bytes(plan.after), done=plan.done, undo=undo
+    )
     with common.activity("waiting for the merge in progress"):
         result = common.request("change", decided, result_type=dict[str, Any], timeout_s=CHANGE_TIMEOUT_S)
     rows = [
-        ("changed", f"{result['steps']:,} steps remain, as the run {result['run'][:16]}"),
+        (
+            "changed",
+            f"{result['steps']:,} steps remain" + "; to return: gossamer train change --undo" * (not undo),
+        ),
         (
             "next",
             "leave this node on until the members are back, because they fetch what is new: gossamer peers",

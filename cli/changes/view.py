@@ -1,60 +1,50 @@
 """Describes a change of plan."""
 
-from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
-from gossamer.common.formatting import format_bytes, pluralize, rough_duration
+from gossamer.common.formatting import rough_duration
+from gossamer.node.data_text import share_text
 from gossamer.node.description.texts import one_line
-from gossamer.training.spec.run_spec import RunSpec
+from gossamer.node.rules.plans import Rows, change_rows, reads_alike
+from gossamer.node.status import NodeStatus
 
 if TYPE_CHECKING:
     from gossamer.node.changes.planning import ChangedPlan
 
-Rows = Sequence[tuple[str, str]]
 
+def plan_rows(plan: ChangedPlan, status: NodeStatus) -> Rows:
+    """Return no rows if nothing would change."""
+    from gossamer.node.planning.length import two_digits
 
-def change_rows(before: RunSpec, after: RunSpec) -> Rows:
-    """Return a row for each difference that a user can ask for."""
-    old, new = _facts(before), _facts(after)
-    known = {source.listing for source, _ in before.shared_sources}
-    rows = [
-        (
-            "data",
-            f"adds {each.description}, as {share:.1%} of the tokens; to download: {format_bytes(each.size_bytes)}",
-        )
-        for each, share in after.shared_sources
-        if each.listing not in known
+    rows = list(change_rows(plan.before, plan.after))
+    if not (rows or plan.undone):
+        return []
+    if added := plan.added:
+        rows[:0] = [("given", added.description), *(added.corpus.rows() if added.corpus else ())]
+    rows += [
+        ("mix", f"{label}: {share_text(share)}; epochs from now on: about {two_digits(epochs)}")
+        for label, share, epochs in plan.readings
     ]
-    rows += [(label, f"{new[label]}, instead of {old[label]}") for label in new if new[label] != old[label]]
-    if after.pairs and after.pairs.hash != (before.pairs and before.pairs.hash):
-        rows.append(("pairs", f"a new table of {pluralize(after.pairs.count, 'pair')}"))
-    if after.card and after.card != before.card:
-        rows.append(("card", "; ".join(filter(None, (after.card.data_source, after.card.data_license)))))
-    return rows
+    warnings = [row for each in plan.warnings for row in (("warning", each.what), ("fix", each.fix))]
+    return [*rows, *_cost_rows(plan, status.changes[-1].step if status.changes else 0), *warnings]
 
 
-def _facts(spec: RunSpec) -> dict[str, str]:
-    epochs = spec.shared_data and spec.shared_data.epochs
-    return {
-        "length": pluralize(spec.train.steps, "more step") + (f" or {epochs:.3g} epochs" if epochs else ""),
-        "rate": f"{spec.optimizer.learning_rate:.3g}",
-        "asks": " / ".join(spec.questions) or "the usual questions",
-    }
-
-
-def cost_rows(plan: ChangedPlan) -> Rows:
+def _cost_rows(plan: ChangedPlan, steps_before: int) -> Rows:
+    step = steps_before + plan.done
     rows = [
-        (
-            "keeps",
-            f"the weights of step {plan.done:,}, the members' later steps, their credit and the invites",
-        )
+        ("keeps", f"the weights of step {step:,}, the members' later steps, their credit and the invites")
     ]
+    if change := plan.undone:
+        rows = [
+            ("undoes", change.what),
+            ("loses", f"all training since step {change.step:,}, to whose weights the run returns"),
+        ]
     if plan.step_s:
         before, after = (rough_duration(plan.step_s * each.train.steps) for each in (plan.before, plan.after))
         rows.append(
             ("time", f"about {after} at the swarm's speed" + f", instead of {before}" * (after != before))
         )
-    again = ", and reads the data in a new order" * (plan.after.mixed_sources != plan.before.mixed_sources)
+    again = ", and reads the data in a new order" * (not reads_alike(plan.before, plan.after))
     return [*rows, ("costs", f"each member loads the model again{again}")]
 
 

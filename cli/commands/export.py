@@ -14,7 +14,7 @@ from rich.markup import escape
 
 from gossamer.cli.common import CommandContext, path_option
 from gossamer.cli.custom_runs import custom_spec
-from gossamer.cli.inputs.run_ids import StoredRun, find_run
+from gossamer.cli.inputs.run_ids import StoredRun, find_run, is_last
 from gossamer.cli.inputs.settings import data_settings
 from gossamer.cli.inputs.weights import DEFAULT_HELP, WEIGHTS_HELP, WeightsChoice, weights_kind
 from gossamer.cli.views.advice import display_path
@@ -272,13 +272,18 @@ def written_so_far(out: Path) -> str:
 def _write(common: CommandContext, request: Export, chosen: PastRun | None) -> tuple[dict[str, Any], bool]:
     """Export the ``chosen`` run, by default the last. Return the summary, and whether a running node wrote it."""
     from gossamer.node.daemon.control.socket import NoDaemon
-    from gossamer.node.runs.past_runs import has_merges, last_stored_run
+    from gossamer.node.runs.past_runs import has_merges, last_stored_run, past_run, trained_plan
 
     home = common.home
+    if chosen is None and (last := past_run(home, home.remembered_run())):
+        chosen = trained_plan(home, last)
     if chosen is not None and chosen.id != home.remembered_run():
         # A running node touches only its own run's folder.
         with home.lock() if home.lock_holder() is None else contextlib.nullcontext():
-            return _export_stored(common, request, chosen, "this is an earlier run"), False
+            reason = (
+                "the new plan has no model here yet" if is_last(home, chosen) else "this is an earlier run"
+            )
+            return _export_stored(common, request, chosen, reason), False
     try:
         return common.request("export", request, timeout_s=EXPORT_TIMEOUT_S), True
     except NoDaemon:

@@ -11,7 +11,7 @@ from rich.text import Text
 
 from gossamer.cli.common import CommandContext, command
 from gossamer.cli.inputs.confirmation import can_ask, confirm
-from gossamer.cli.inputs.run_ids import find_run
+from gossamer.cli.inputs.run_ids import find_run, is_last
 from gossamer.cli.views.status import plain_table
 from gossamer.common.errors import GossamerError
 from gossamer.common.formatting import format_bytes
@@ -54,9 +54,11 @@ class RunSummary(msgspec.Struct, frozen=True, kw_only=True):
 @command(runs_app, is_default=True)
 def runs(common: CommandContext) -> None:
     """List the runs in this home, with their progress, held-out loss and size on disk."""
-    from gossamer.node.runs.past_runs import past_runs, unreadable_runs
+    from gossamer.node.runs.past_runs import past_runs, trained_plan, unreadable_runs
+    from gossamer.node.runs.plans import latest_plans
 
-    summaries = [_summary(common.home, _open(common.home, run)) for run in past_runs(common.home)]
+    latest = [trained_plan(common.home, run) for run in latest_plans(past_runs(common.home))]
+    summaries = [_summary(common.home, _open(common.home, run)) for run in latest]
     summaries.sort(key=lambda each: (not each.is_last, each.name))
     table = plain_table(
         "", "name", "run", "model", "step", "loss", "size", right=("step", "loss", "size"), no_wrap=("run",)
@@ -100,11 +102,24 @@ def remove(
     """
     from gossamer.node.planning.saved_specs import spec_files_of
     from gossamer.node.runs.continuations import forget_continuation, waiting_continuations
+    from gossamer.node.runs.past_runs import trained_plan
+    from gossamer.node.runs.plans import latest_plans, stored_plans
     from gossamer.node.runs.subspace_files import forget_subspace
     from gossamer.node.runs.successors import successor_of
 
     home = common.home
-    past = find_run(home, run)
+    past = find_run(home, run, is_exact=True)
+    plans = stored_plans(home, past.spec)
+    if (
+        past.spec.name != run
+        and past not in latest_plans(plans)
+        and past != trained_plan(home, latest_plans(plans)[0])
+    ):
+        raise GossamerError(
+            f"{run} is an earlier plan of {past.spec.name}, and was not removed",
+            why="it holds a part of that run's history, and its weights are deleted when they are no longer needed",
+            fix=f"to delete the whole run: gossamer runs remove {shell.quote(past.spec.name)}",
+        )
     summary, is_running = _summary(home, _open(home, past)), home.lock_holder() is not None
     if is_running and summary.is_last:
         raise AlreadyRunning(
@@ -119,18 +134,18 @@ def remove(
         raise _still_needed(summary, "its successor", successor.id.hex()[:16])
     if not yes:
         _confirm(summary)
-    folder = home.run_folder(past.id)
     with contextlib.nullcontext() if is_running else home.lock(), home.translate_errors():
         if summary.is_last:
             home.forget_run()
         forget_subspace(home, past.spec)
         if past.own_step:
             forget_continuation(home, past.spec)
-        for file in spec_files_of(home, past):
-            file.unlink(missing_ok=True)
-        if (notes := home.data_notes_folder(past.id)).exists():
-            delete_tree(notes)
-        delete_tree(folder)
+        for plan in plans:
+            for file in spec_files_of(home, plan):
+                file.unlink(missing_ok=True)
+            if (notes := home.data_notes_folder(plan.id)).exists():
+                delete_tree(notes)
+            delete_tree(home.run_folder(plan.id))
     common.print(summary, f"removed {summary.name} ({summary.run_id[:16]}), {format_bytes(summary.bytes)}")
 
 
@@ -144,14 +159,10 @@ def describe_stored_run(common: CommandContext, name: str | None) -> None:
         stored = _open(common.home, past)
         run, result = _summary(common.home, stored), stored.result
         loss = "" if result or run.loss is None else f", held-out loss {run.loss:.4f}"
-        status = replace(
-            EMPTY_STATUS,
-            result=result,
-            stop_reason=stored.stop_reason,
-            contributions=stored.history.contributions(),
-        )
+        status = stored.history.whole(replace(EMPTY_STATUS, result=result, stop_reason=stored.stop_reason))
         rows = [
             ("run", f"{run.name} ({run.run_id[:16]}), {run.model}"),
+            *(("plan", change.text) for change in status.changes),
             *((row.label, row.text) for row in (*result_rows(status), *warning_rows(status))),
             ("disk", f"step {_progress(run)}{loss}, {format_bytes(run.bytes)}"),
         ]
@@ -197,17 +208,19 @@ def _open(home: Home, run: PastRun) -> StoredRun:
 
 
 def _summary(home: Home, run: StoredRun) -> RunSummary:
-    spec, folder = run.spec, home.run_folder(run.id)
+    from gossamer.node.runs.plans import stored_plans
+
+    spec, (done, total) = run.spec, run.whole_progress
     return RunSummary(
         name=spec.name,
         run_id=run.id.hex(),
         model=_model_text(spec.model),
-        step=run.own_step,
-        run_step=run.own_step if spec.is_custom else run.step,
-        steps_total=0 if spec.is_custom else spec.train.steps,
+        step=run.history.plans.steps.get(run.history.own_peer, 0) + run.own_step,
+        run_step=run.own_step if spec.is_custom else done,
+        steps_total=0 if spec.is_custom else total,
         loss=run.losses.after,
-        bytes=_size_of(folder),
-        is_last=run.id == home.remembered_run(),
+        bytes=sum(_size_of(home.run_folder(plan.id)) for plan in stored_plans(home, spec)),
+        is_last=is_last(home, run),
         is_finished=run.is_finished,
         is_closed=spec.is_closed,
         is_private=home.swarm_key_file(run.id).exists(),

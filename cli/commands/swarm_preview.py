@@ -34,7 +34,6 @@ REASON_CHARS_MAX = 400
 def preview_swarm(common: CommandContext, config: NodeConfig, swarm: FoundSwarm) -> SwarmPreview:
     """Ask the members of ``swarm``, and check it against this machine. Raises PeerUnreachable or SpecError."""
     from gossamer.node.base.fit_check import check_fit
-    from gossamer.training.spec.run_spec import spec_from_bytes
 
     with common.activity("asking the swarm's members"):
         credential = swarm.invite.credential if swarm.invite else None
@@ -46,7 +45,7 @@ def preview_swarm(common: CommandContext, config: NodeConfig, swarm: FoundSwarm)
             or "no usable address answered in time",
             fix="it may have ended, or still be loading its model: try again later",
         )
-    spec = spec_from_bytes(visit.spec)
+    spec = _present_plan(visit)
     with common.activity("checking whether the run fits this machine"):
         fit = check_fit(spec, visit.overview.model_config if visit.overview else "", config)
     preview = _preview(swarm.run, spec, visit, swarm.about, fit.footprint)
@@ -57,7 +56,7 @@ def preview_swarm(common: CommandContext, config: NodeConfig, swarm: FoundSwarm)
 
 def preview_all(adverts: Sequence[Advert]) -> dict[str, SwarmPreview]:
     """Return the previews, by run id, of the runs that answer. They say nothing about this machine."""
-    from gossamer.training.spec.run_spec import SpecError, spec_from_bytes
+    from gossamer.training.spec.run_spec import SpecError
 
     addresses: dict[bytes, list[str]] = {}
     for advert in adverts:
@@ -66,7 +65,7 @@ def preview_all(adverts: Sequence[Advert]) -> dict[str, SwarmPreview]:
     for run, visit in _visit(addresses).items():
         if visit.spec is not None:
             with contextlib.suppress(SpecError):
-                previews[run.hex()] = _preview(run, spec_from_bytes(visit.spec), visit, "")
+                previews[run.hex()] = _preview(run, _present_plan(visit), visit, "")
     return previews
 
 
@@ -80,6 +79,21 @@ def confirm_joining(common: CommandContext, config: NodeConfig, swarm: FoundSwar
         sys.stderr.write(preview_text(preview, config, common.target.adapt) + "\n")
     if not confirm(f"Join this swarm? Its {VISIBLE}, and what your node learns."):
         raise GossamerError("the swarm was not joined", why="it was not confirmed")
+
+
+def _present_plan(visit: Visit) -> RunSpec:
+    """An invite names the first plan, and only a steward's signature leads to another. Raises SpecError."""
+    from gossamer.gossip.stewards.stewardship import applying_to
+    from gossamer.node.rules.following import later_plan, no_decisions, successor_in
+    from gossamer.p2p.identity.keys import Identity
+    from gossamer.training.spec.run_spec import spec_from_bytes
+
+    assert visit.spec is not None
+    known = no_decisions(spec := spec_from_bytes(visit.spec))
+    for message in visit.decisions:
+        with contextlib.suppress(GossamerError):
+            known = known.verified(applying_to(known, message), Identity.generate())
+    return successor_in(plan, spec) if (plan := later_plan(spec, known)) else spec
 
 
 def _visit(
@@ -105,6 +119,7 @@ def _preview(
 ) -> SwarmPreview:
     from gossamer.gossip.discovery.messages import FINISHED, TRAINING, WAITING
     from gossamer.node.data_text import data_text
+    from gossamer.node.rules.plans import steps_before
     from gossamer.training.spec.defaults import is_for_strangers
 
     shared = spec.shared_data
@@ -121,7 +136,7 @@ def _preview(
         stewards=list(spec.stewards or ()),
         names=visit.names,
         is_one_byte=bool(spec.one_byte),
-        steps_total=0 if spec.is_custom else spec.train.steps,
+        steps_total=0 if spec.is_custom else steps_before(spec) + spec.train.steps,
     )
     if (overview := visit.overview) is None:
         return preview

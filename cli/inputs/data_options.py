@@ -73,16 +73,22 @@ def single_data[T: (str, Path)](given: Sequence[T] | None) -> T | None:
     return given[0] if given else None
 
 
+def parse_weights(mix: str) -> tuple[float, ...]:
+    """Raises BadParameter."""
+    try:
+        weights = tuple(float(word.strip().removesuffix("%")) for word in re.split("[,:/]", mix))
+    except ValueError:
+        weights = (math.nan,)
+    if not math.isfinite(sum(weights)) or min(weights) < 0:
+        raise typer.BadParameter(f"--mix takes weights such as 80,20, not {mix!r}")
+    return weights
+
+
 def mixed_data[T: (str, Path)](given: Sequence[T] | None, mix: str | None) -> tuple[T | None, Mix]:
     """Return the first source and the others. Raises BadParameter."""
     if mix is None:
         return single_data(given), Mix()
-    try:
-        weights = [float(word.strip().removesuffix("%")) for word in re.split("[,:/]", mix)]
-    except ValueError:
-        weights = [math.nan]
-    if not math.isfinite(total := sum(weights)) or min(weights) < 0:
-        raise typer.BadParameter(f"--mix takes weights such as 80,20, not {mix!r}")
+    total = sum(weights := parse_weights(mix))
     if not given or len(given) != len(weights) or not 2 <= len(given) <= SOURCES_MAX:
         raise typer.BadParameter(
             f"--mix needs one weight for each of 2 to {SOURCES_MAX} sources: --data A --data B --mix 80,20"

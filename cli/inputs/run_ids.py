@@ -42,11 +42,18 @@ def names_a_run(home: Home, text: str) -> bool:
     return any(_matches(run, text) for run in past_runs(home))
 
 
+def is_last(home: Home, run: PastRun) -> bool:
+    """Return whether ``run`` is a plan of the home's default run."""
+    from gossamer.node.runs.plans import stored_plans
+
+    return any(plan.id == home.remembered_run() for plan in stored_plans(home, run.spec))
+
+
 def check_is_current(home: Home, text: str | None) -> None:
     """Raise NoDaemon if ``text`` names another run than the home's last, which is the one that its node is in."""
     from gossamer.node.daemon.control.socket import NoDaemon
 
-    if text is None or (run := find_run(home, text)).id == home.remembered_run():
+    if text is None or is_last(home, run := find_run(home, text)):
         return
     start = f"start it: gossamer run --run {run.id.hex()[:16]}"
     raise NoDaemon(
@@ -56,9 +63,13 @@ def check_is_current(home: Home, text: str | None) -> None:
     )
 
 
-def find_run(home: Home, text: str) -> PastRun:
-    """Return the run with the name ``text``, or whose id begins with it. Raises GossamerError or BadParameter."""
-    from gossamer.node.runs.past_runs import has_model, past_runs, unreadable_runs
+def find_run(home: Home, text: str, *, is_exact: bool = False) -> PastRun:
+    """Return the run with the name ``text``, or whose id begins with it. Raises GossamerError or BadParameter.
+
+    Unless it ``is_exact``, the id of an earlier plan whose weights are gone means the whole run.
+    """
+    from gossamer.node.runs.past_runs import has_model, past_runs, trained_plan, unreadable_runs
+    from gossamer.node.runs.plans import latest_plans
     from gossamer.training.spec.run_spec import first_run_id
 
     runs = past_runs(home)
@@ -66,10 +77,13 @@ def find_run(home: Home, text: str) -> PastRun:
     closed = [run for run in found if run.spec.is_closed]
     if len(found) == 2 and len(closed) == 1:  # A successor takes over the name once it has trained.
         found = [run for run in found if run not in closed and has_model(home, run)] or closed
-    if (
-        len({first_run_id(run.spec) for run in found}) == 1
-    ):  # After a change of plan, the name means the latest.
-        return max(found, key=lambda run: run.spec.follows.rank if run.spec.follows else 0)
+    if len(found) == 1 and found[0].spec.name != text and (is_exact or has_model(home, found[0])):
+        return found[0]
+    plans = {first_run_id(run.spec) for run in found}
+    runs = latest_plans(runs)
+    found = [run for run in runs if first_run_id(run.spec) in plans]
+    if len(found) == 1:
+        return trained_plan(home, found[0])
     for error in () if found else unreadable_runs(home):  # The name of such a run is unknown.
         if not re.fullmatch(ID, text) or error.folder.name.startswith(text.lower()[:16]):
             raise error

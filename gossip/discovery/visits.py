@@ -6,13 +6,14 @@ from dataclasses import dataclass, field
 
 import trio
 
-from gossamer.common.errors import AddressError, GossamerError
+from gossamer.common.errors import AddressError, GossamerError, ProtocolUnsupported
 from gossamer.common.limits import Limits
 from gossamer.gossip.discovery.address_book import parse_peer_address
 from gossamer.gossip.discovery.join_queries import fetch_spec
 from gossamer.gossip.discovery.messages import OVERVIEW_PROTOCOL, Overview, WantOverview
 from gossamer.gossip.discovery.transient_connections import TransientConnections
 from gossamer.gossip.presence.poller import ask_name
+from gossamer.gossip.stewards.messages import DECISIONS_PROTOCOL, KnownDecisions
 from gossamer.p2p.streams.rpc import call
 from gossamer.p2p.transport import PeerId, PeerInfo, Transport
 
@@ -36,6 +37,8 @@ class Visit:
     """They may quote a peer."""
     names: dict[str, str] = field(default_factory=dict)
     """The display names of the members that have answered."""
+    decisions: list[KnownDecisions] = field(default_factory=list)
+    """What each of them says that the stewards have signed. It is not verified."""
 
 
 async def visit_runs(transport: Transport, addresses: Mapping[bytes, Sequence[str]]) -> dict[bytes, Visit]:
@@ -79,5 +82,10 @@ async def _ask(transport: Transport, peer: PeerId, run: bytes, visit: Visit) -> 
     reply = await fetch_spec(transport, peer, run, timeout_s=timeout_s)
     visit.spec, visit.is_full = reply.spec, bool(reply.is_full)
     visit.names[peer] = await ask_name(transport, peer, run, LIMITS)
+    with contextlib.suppress(ProtocolUnsupported):  # The run has no stewards.
+        none = KnownDecisions(decisions=())
+        visit.decisions.append(
+            await call(transport, peer, DECISIONS_PROTOCOL, none, KnownDecisions, timeout_s=timeout_s)
+        )
     want = WantOverview(run=run)
     visit.overview = await call(transport, peer, OVERVIEW_PROTOCOL, want, Overview, timeout_s=timeout_s)

@@ -16,8 +16,8 @@ from gossamer.gossip.messages import BlobRef
 from gossamer.netsim.world.disk import SimDisk
 from gossamer.netsim.world.scaled_blobs import ScaledDownload, store_on
 from gossamer.node.changes.carrying import Carrier
-from gossamer.node.changes.deciding import change_plan
-from gossamer.node.changes.entering import KEPT, keep_decisions
+from gossamer.node.changes.deciding import Proposal, change_plan, undo_change
+from gossamer.node.changes.entering import keep_decisions
 from gossamer.node.downloads.plan_follower import PlanFollower
 from gossamer.node.downloads.providers import BaseProviders
 from gossamer.node.peers.contact import parse_bootstrap
@@ -25,6 +25,7 @@ from gossamer.node.planning.remaining_run import rest_of
 from gossamer.node.runs.lineage import training_after
 from gossamer.node.runs.past_runs import PastRun
 from gossamer.node.runs.stored_run import StoredRun, step_at
+from gossamer.node.runs.successors import KEPT
 from gossamer.node.runtime import NodeOptions, Runtime
 from gossamer.node.weights.mode import WeightsNode
 from gossamer.training.codecs.codec import tensor_in
@@ -38,7 +39,12 @@ async def change(node: WeightsNode, edit: Callable[[RunSpec], RunSpec] = lambda 
     run = await _stored(node.runtime.disk, node.spec)
     done = step_at(run.spec, run.chain.current_round.point)
     trained = partial(training_after, run, run.spec.earlier or None, False)
-    return await change_plan(node, edit(rest_of(run, done)), done, trained)
+    return await change_plan(node, Proposal(edit(rest_of(run, done)), ""), done, trained)
+
+
+async def undo(node: WeightsNode) -> RunSpec:
+    """Return to the weights from before the last change, and take the steps of this plan again."""
+    return await undo_change(node, Proposal(node.spec, ""), node.spec)
 
 
 async def moved(old: SimDisk, learner: Learner, local: str, successor: RunSpec) -> SimDisk:
@@ -51,7 +57,7 @@ async def moved(old: SimDisk, learner: Learner, local: str, successor: RunSpec) 
     new, run = old.empty(), await _stored(old, learner.spec)
     stores = [store_on(disk, old.scale, old.capacity_bytes) for disk in (old, new)]
     await stores[0].load()
-    for name in (*KEPT, "pause.json"):
+    for name in KEPT:
         with contextlib.suppress(FileNotFoundError):
             await new.write_atomic(name, await old.read(name))
     await keep_decisions(run, new)

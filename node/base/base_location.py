@@ -12,11 +12,12 @@ from msgspec import UNSET
 
 from gossamer.gossip.disk import Disk
 from gossamer.node.base.base import files_ref, weights_ref
+from gossamer.node.home import run_files
 from gossamer.training.models.definition.pretrained_config import PretrainedError
 from gossamer.training.models.loading.pretrained_weights import checkpoint_files
 from gossamer.training.spec.run_spec import RunSpec
 
-FILE = "base-path"
+FILE = run_files.BASE_PATH
 
 
 async def remember_base(disk: Disk, spec: RunSpec, path: Path | None) -> None:

@@ -6,7 +6,6 @@ from pathlib import Path
 
 from gossamer.common.imports import large_imports
 from gossamer.common.system import files
-from gossamer.gossip.discovery.address_book import PATH as PEERS_FILE
 from gossamer.gossip.disk import Disk
 from gossamer.gossip.stewards.messages import KnownDecisions
 from gossamer.gossip.stewards.stewardship import FILE as DECISIONS
@@ -14,13 +13,15 @@ from gossamer.gossip.stewards.stewardship import load_decisions
 from gossamer.node.home.disk import LocalDisk
 from gossamer.node.home.folder import Home
 from gossamer.node.rules.following import later_plan, no_decisions, successor_in
+from gossamer.node.rules.plans import changes_of, is_undone, rank_of
 from gossamer.node.runs import successors
 from gossamer.node.runs.past_runs import PastRun
+from gossamer.node.runs.plans import stored_plans
 from gossamer.node.runs.stored_run import StoredRun
+from gossamer.node.state.checkpoints import Checkpoint, Checkpoints
 from gossamer.p2p.identity.keys import Identity
 from gossamer.training.spec.run_spec import RunSpec
 
-KEPT = (PEERS_FILE, "start.json", "volunteer.json", "joined")
 LAYOUT_FILE = "layout.json"
 """A node without it has never had weights."""
 
@@ -44,7 +45,27 @@ async def enter_successor(home: Home, past: PastRun, spec: RunSpec) -> None:
         if (home.run_folder(past.id) / LAYOUT_FILE).exists() and spec.model == past.spec.model:
             with large_imports():
                 await _carry(home, run, spec, folder)
-        successors.commit(home, past, spec, folder, KEPT)
+        successors.commit(home, past, spec, folder, successors.KEPT)
+
+
+def delete_withdrawn(home: Home, spec: RunSpec) -> None:
+    """Delete the copies of all text that ``spec`` no longer has. Raises OSError."""
+    from gossamer.node.shared_data.withdrawal import delete_source
+
+    listings = {each.listing for each, _ in spec.shared_sources}
+    for past in stored_plans(home, spec):
+        for source, _ in past.spec.shared_sources if rank_of(past.spec) < rank_of(spec) else ():
+            if source.listing not in listings:
+                delete_source(home, past, source, spec)
+
+
+def _optimizer_file(run: StoredRun, spec: RunSpec, checkpoint: Checkpoint | None) -> str:
+    """After an undo, only the optimizer's state from before the undone plans is of use."""
+    from gossamer.node.runs.unfinished import INHERITED_FILE
+
+    if not is_undone(run.id, spec):
+        return checkpoint.path if checkpoint else INHERITED_FILE
+    return "" if is_undone(bytes.fromhex(changes_of(run.spec)[-1].plan), spec) else INHERITED_FILE
 
 
 async def _carry(home: Home, run: StoredRun, spec: RunSpec, folder: Path) -> None:
@@ -53,7 +74,6 @@ async def _carry(home: Home, run: StoredRun, spec: RunSpec, folder: Path) -> Non
     from gossamer.node.model.layouts import read_layout, store_layout
     from gossamer.node.model.stored_weights import open_store
     from gossamer.node.runs.unfinished import INHERITED_FILE
-    from gossamer.node.state.checkpoints import Checkpoints
     from gossamer.node.trainer.compiling import CACHE_FOLDER
     from gossamer.training.outer.state import merge_partitions
     from gossamer.training.serialization import read_safetensors
@@ -62,9 +82,9 @@ async def _carry(home: Home, run: StoredRun, spec: RunSpec, folder: Path) -> Non
         return
     disk, checkpoint = LocalDisk(folder), await Checkpoints(run.disk).load()
     await store_layout(disk, layout)
-    with contextlib.suppress(FileNotFoundError):
-        optimizer = home.run_folder(run.id) / (checkpoint.path if checkpoint else INHERITED_FILE)
-        files.link_or_copy(optimizer, folder / INHERITED_FILE)
+    if optimizer := _optimizer_file(run, spec, checkpoint):
+        with contextlib.suppress(FileNotFoundError):
+            files.link_or_copy(home.run_folder(run.id) / optimizer, folder / INHERITED_FILE)
     with contextlib.suppress(OSError):  # It only saves the time to compile again.
         shutil.copytree(home.run_folder(run.id) / CACHE_FOLDER, folder / CACHE_FOLDER)
     carrier = Carrier(

@@ -1,44 +1,69 @@
 """Plans the rest of a running run with changes, for ``gossamer train change``. The node completes the spec."""
 
-from dataclasses import dataclass
+from collections.abc import Sequence
+from dataclasses import dataclass, field
 from pathlib import Path
 
 import trio
+from msgspec import UNSET
 from msgspec.structs import replace
 
 from gossamer.common.errors import GossamerError, UsageError
+from gossamer.node.changes.sources import SourceEditor, parts_of, reweighted, with_parts
+from gossamer.node.changes.undoing import plan_undoing
 from gossamer.node.downloads.files import FOLDER
 from gossamer.node.home.config import NodeConfig
 from gossamer.node.home.folder import Home
 from gossamer.node.peers.stewards import not_entitled
 from gossamer.node.planning.continued_run import remembered_data
-from gossamer.node.planning.data_files import locate_data
+from gossamer.node.planning.data_files import DataSummary, locate_data
 from gossamer.node.planning.history import with_stated
-from gossamer.node.planning.length import find_local_model, plan_length
+from gossamer.node.planning.length import (
+    SourceReading,
+    find_local_model,
+    plan_length,
+    with_warmup_for,
+)
+from gossamer.node.planning.mixture import repetition_warnings
 from gossamer.node.planning.remaining_run import rest_of, with_steps
 from gossamer.node.planning.request import LengthRequest
 from gossamer.node.planning.shared_data import stored_location
-from gossamer.node.planning.teaching.added_text import with_added_source
+from gossamer.node.planning.text_checks import PlanWarning, text_warnings
+from gossamer.node.rules.plans import changes_of, first_plan, steps_before, terms_of
+from gossamer.node.runs.lineage import rate_share, training_after, with_earlier
 from gossamer.node.runs.past_runs import past_run
 from gossamer.node.runs.stored_run import StoredRun, step_at
 from gossamer.node.shared_data.pinning_pairs import read_run_pairs, with_pairs, with_pairs_checked_in
 from gossamer.node.status import NodeStatus, nothing_to_change_from
 from gossamer.training.data.evaluation.pair_columns import PairColumns
-from gossamer.training.spec.card import CardSpec
+from gossamer.training.data.loading.location import DataLocation
+from gossamer.training.spec.card import NO_CARD, CardSpec
+from gossamer.training.spec.follows import Change
 from gossamer.training.spec.models import HuggingFaceSpec
 from gossamer.training.spec.run_spec import RunSpec
 from gossamer.training.spec.sections import with_learning_rate
+from gossamer.training.spec.shared_data import ADDED_TEXT, SharedDataSpec
+
+RAISE_FACTOR_MIN = 1.25
+FAR_FACTOR, FAR_BELOW_FACTOR = 3.0, 30.0
+"""A rate is questioned if it is this many times the one that a user last chose, or this far below the present one."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ChangeRequest:
-    data: Path | None
-    length: LengthRequest
-    learning_rate: float | None
-    pairs: Path | None
-    pair_columns: PairColumns | None
-    questions: tuple[str, ...]
-    card: CardSpec
+    data: Path | None = None
+    removed: tuple[str, ...] = ()
+    weights: tuple[float, ...] = ()
+    length: LengthRequest = field(default_factory=LengthRequest)
+    learning_rate: float | None = None
+    pairs: Path | None = None
+    pair_columns: PairColumns | None = None
+    questions: tuple[str, ...] = ()
+    card: CardSpec = NO_CARD
+
+    @property
+    def changes_data(self) -> bool:
+        return bool(self.data or self.removed or self.weights)
 
 
 @dataclass(frozen=True, slots=True)
@@ -49,42 +74,138 @@ class ChangedPlan:
     done: int
     step_s: float | None
     """The time in which the swarm advances by one step."""
+    added: DataSummary | None = None
+    readings: Sequence[SourceReading] = ()
+    warnings: Sequence[PlanWarning] = ()
+    undone: Change | None = None
+
+
+def plan_undo(home: Home, status: NodeStatus) -> ChangedPlan:
+    """Raises GossamerError."""
+    run = _changeable(home, status)
+    undoing, done = trio.run(plan_undoing, home, run), step_at(run.spec, run.chain.current_round.point)
+    again = PlanWarning(
+        "the last change is undone already, so this undoes an earlier one", "see: gossamer status"
+    )
+    warnings = [again] if changes_of(run.spec)[-1].undoes else []
+    return ChangedPlan(
+        rest_of(run, done), undoing.planned, done, _step_s(status), warnings=warnings, undone=undoing.change
+    )
 
 
 def plan_change(home: Home, status: NodeStatus, request: ChangeRequest, config: NodeConfig) -> ChangedPlan:
     """Plan what ``request`` asks of the run that has this ``status``. Raises GossamerError."""
-    run = _changeable(home, status, request)
-    done = step_at(run.spec, run.chain.current_round.point)
+    run = _changeable(home, status)
+    _check(run.spec, status, request)
+    done, step_s = step_at(run.spec, run.chain.current_round.point), _step_s(status)
     before = spec = rest_of(run, done)
     model = find_local_model(spec, home.run_folder(run.id) / FOLDER)
     location = spec.shared_data and stored_location(run.spec, home.run_folder(run.id))
-    if request.data is not None:
+    added, warnings = None, list[PlanWarning]()
+    if request.changes_data:
         if not (location and model):
             raise GossamerError("this node lacks the run's data or its model", fix="use a node that trains")
-        given = locate_data(request.data, config, may_shard=True)
-        spec, location = with_added_source(
-            spec, run.spec, location, given, model.pretrained, home.runs_folder
-        )
+        editor = SourceEditor(run.spec, location, model.pretrained, home.runs_folder, config)
+        spec, location, added, warnings = _with_sources(spec, editor, request)
         spec = with_pairs_checked_in(spec, location, home)
     location = location or locate_data(remembered_data(home, run)[0], config)
-    left = status.steps_total - status.progress
-    step_s = status.remaining_s / left if status.remaining_s and left > 0 else None
     if request.length.epochs is not None:
-        spec = plan_length(
-            spec, LengthRequest(epochs=request.length.epochs), location, model, config, timed=False
-        ).spec
+        asked = LengthRequest(epochs=request.length.epochs)
+        spec = plan_length(spec, asked, location, model, config, timed=False).spec
     elif request.length.is_given:
         spec = with_steps(spec, request.length.steps or _steps_in(request.length.time_s, step_s))
     if request.pairs:
         spec = with_pairs(spec, read_run_pairs(request.pairs, request.pair_columns), location, home)
     if request.questions:
         spec = replace(spec, data=replace(spec.data, questions=request.questions))
+    trained = training_after(run, run.spec.earlier or None, False)
+    if added and request.learning_rate is None:
+        spec = _with_rate_for_new_text(spec, trained.peak_rate, steps_before(run.spec) + done)
+    spec = with_earlier(spec, trained)
     if (rate := request.learning_rate) is not None:
+        warnings += _rate_warnings(rate, before.optimizer.learning_rate, trained.peak_rate)
         spec = replace(spec, optimizer=with_learning_rate(spec.optimizer, rate))
-    return ChangedPlan(before, with_stated(spec, request.card), done, step_s)
+    readings: Sequence[SourceReading] = ()
+    if request.changes_data:
+        length = plan_length(
+            spec, LengthRequest(steps=spec.train.steps), location, model, config, timed=False
+        )
+        readings, warnings = length.mix, [*warnings, *repetition_warnings(length)]
+    spec = _with_card(spec, request)
+    return ChangedPlan(before, spec, done, step_s, added, readings, warnings)
 
 
-def _changeable(home: Home, status: NodeStatus, request: ChangeRequest) -> StoredRun:
+def _with_sources(
+    spec: RunSpec, editor: SourceEditor, request: ChangeRequest
+) -> tuple[RunSpec, DataLocation, DataSummary | None, list[PlanWarning]]:
+    parts, summary, warnings = parts_of(spec, editor.stored), None, []
+    for name in request.removed:
+        parts = editor.without(parts, name)
+    if request.data is not None:
+        given, summary = editor.read(request.data)
+        warnings = text_warnings(spec, editor.pretrained, summary)
+        parts.append(editor.added(parts, given, summary.source, request.card))
+    if request.weights:
+        parts = reweighted(parts, request.weights)
+    return *with_parts(spec, parts), summary, warnings
+
+
+def _with_rate_for_new_text(spec: RunSpec, peak: float, done: int) -> RunSpec:
+    """Return to the rate that one linear decay over the whole run would now have, if that is clearly higher."""
+    rate, optimizer = float(f"{peak * rate_share(spec.train.steps, done):.2g}"), spec.optimizer
+    if rate < RAISE_FACTOR_MIN * optimizer.learning_rate:
+        return spec
+    raised = replace(
+        with_learning_rate(optimizer, rate),
+        min_rate_fraction=optimizer.min_rate_fraction * optimizer.learning_rate / rate,
+        warmup_steps=first_plan(spec).optimizer.warmup_steps,
+    )
+    return with_warmup_for(replace(spec, optimizer=raised), spec.train.steps)
+
+
+def _rate_warnings(rate: float, present: float, peak: float) -> list[PlanWarning]:
+    if rate > FAR_FACTOR * peak:
+        what = f"this rate is {rate / peak:,.0f} times the plan's peak of {peak:.3g}, and may ruin the model"
+        return [
+            PlanWarning(
+                what, f"take at most {FAR_FACTOR * peak:.2g}; to return: gossamer train change --undo"
+            )
+        ]
+    if rate < present / FAR_BELOW_FACTOR:
+        what = f"this rate is {present / rate:,.0f} times lower than the present one, so the model will hardly learn"
+        return [PlanWarning(what, f"take at least {present / FAR_BELOW_FACTOR:.2g}")]
+    return []
+
+
+def _with_card(spec: RunSpec, request: ChangeRequest) -> RunSpec:
+    """With ``--data``, an origin and a license are those of the new text. Otherwise they are the founder's data's."""
+    if request.data is not None or not (request.card.data_source or request.card.data_license):
+        return spec
+    stated = with_stated(spec, request.card)
+    if not spec.shared_data:
+        return stated
+
+    def restated[S: SharedDataSpec](source: S) -> S:
+        terms, card = (
+            terms_of(source, spec),
+            NO_CARD if (source.label or "").startswith(ADDED_TEXT) else request.card,
+        )
+        return replace(
+            source,
+            data_source=card.data_source or terms.source,
+            data_license=card.data_license or terms.license,
+        )
+
+    mixed = tuple(map(restated, spec.mixed_sources)) or UNSET
+    return replace(stated, data=replace(spec.data, shared=restated(spec.shared_data), mixed=mixed))
+
+
+def _step_s(status: NodeStatus) -> float | None:
+    left = status.steps_total - status.progress
+    return status.remaining_s / left if status.remaining_s and left > 0 else None
+
+
+def _changeable(home: Home, status: NodeStatus) -> StoredRun:
     past = past_run(home, bytes.fromhex(status.run_id))
     if past is None or status.phase in ("starting", "rendezvous"):
         raise GossamerError("this node does not train yet", fix="try again when it does: gossamer status")
@@ -100,17 +221,20 @@ def _changeable(home: Home, status: NodeStatus, request: ChangeRequest) -> Store
         raise not_entitled(
             status.stewards.peers if status.stewards else (), spec.founder or "", "change the plan"
         )
+    return run
+
+
+def _check(spec: RunSpec, status: NodeStatus, request: ChangeRequest) -> None:
     if status.last_merge is None and not spec.start:
         raise nothing_to_change_from()
     is_tuned = isinstance(spec.model, HuggingFaceSpec)
-    if request.data is not None and not (spec.shared_data and is_tuned):
+    if request.changes_data and not (spec.shared_data and is_tuned):
         raise UsageError(
-            "--data adds to the data that a run of a Hugging Face model shares. In this run, each member names its own:"
-            " gossamer stop    then: gossamer run --data PATH"
+            "--data, --remove and --mix change the data that a run of a Hugging Face model shares."
+            " In this run, each member names its own: gossamer stop    then: gossamer run --data PATH"
         )
     if (request.pairs or request.questions) and (spec.privacy or not is_tuned):
         raise UsageError("--pairs and --question need a Hugging Face model, and a run without --epsilon")
-    return run
 
 
 def _steps_in(time_s: float | None, step_s: float | None) -> int:

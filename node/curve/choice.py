@@ -32,7 +32,8 @@ def choice_text(curve: Curve) -> str:
     """Say why the best merge of ``curve`` is used."""
     assert curve.best is not None
     best, latest = curve.best.point, curve.points[-1]
+    name = f"merge {best.height:,}" if best.height else "the best merge from before the change of plan"
     return (
-        f"using merge {best.height:,}, because the loss on the held-out sample rose from {best.loss:.4f} there to"
+        f"using {name}, because the loss on the held-out sample rose from {best.loss:.4f} there to"
         f" {latest.loss:.4f} at merge {latest.height:,}; --which merged selects the last"
     )

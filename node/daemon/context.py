@@ -5,11 +5,12 @@ socket, start port mapping and LAN discovery, and then get the spec, from peers 
 """
 
 import contextlib
+import os
 import random
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iterator, Sequence
 from dataclasses import dataclass
-from functools import partial
+from functools import cache, partial
 from pathlib import Path
 
 import structlog
@@ -28,7 +29,7 @@ from gossamer.gossip.stewards.stewardship import load_decisions
 from gossamer.node.daemon.access import check_may_be_listed, check_unlisted, load_swarm_key
 from gossamer.node.daemon.control.socket import serve_control
 from gossamer.node.daemon.dashboard.local_node import LocalNodeSource
-from gossamer.node.daemon.dashboard.server import serve_dashboard
+from gossamer.node.daemon.dashboard.server import new_token, serve_dashboard
 from gossamer.node.daemon.limit_files import check_limit_files
 from gossamer.node.daemon.live_settings import LiveSettings
 from gossamer.node.daemon.monitoring.logs import announce
@@ -40,11 +41,14 @@ from gossamer.node.daemon.network.port_mapping import PortMapping, worth_mapping
 from gossamer.node.daemon.node_start import NodeStart
 from gossamer.node.daemon.startup import Startup
 from gossamer.node.data_text import data_text, shared_text
+from gossamer.node.downloads.plan_follower import PlanFollower
 from gossamer.node.home.config import NodeConfig
 from gossamer.node.home.disk import LocalDisk
 from gossamer.node.home.folder import SPEC_FILE, Home
+from gossamer.node.peers.contact import parse_bootstrap
 from gossamer.node.peers.joining import SpecFetcher
 from gossamer.node.rules.following import later_plan, no_decisions
+from gossamer.node.rules.plans import steps_before
 from gossamer.node.runs.past_runs import past_run
 from gossamer.node.version import VERSION
 from gossamer.p2p.identity.keys import Identity
@@ -198,6 +202,7 @@ async def open_daemon_context(
                     adapt_commands=home.adapt_commands,
                     port=config.dashboard_port,
                     key=key,
+                    token=_page_token(os.getpid()),
                 )
                 startup.page_url = await services.start(page)
             metrics = None
@@ -223,6 +228,11 @@ async def open_daemon_context(
                     error.fixes = [await newcomer.update_to_match(spec_source, AGENT), "then try again"]
                     raise
                 bootstrap = list(dict.fromkeys([*bootstrap, spec_source]))
+                if spec.stewards or spec.founder:  # An invite names the first plan.
+                    follower = PlanFollower(spec, LocalDisk(home.run_folder(run)), identity, lambda: None)
+                    await follower.ask(
+                        transport, PeerId(spec_source.rpartition("/")[2]), limits.call_timeout_s
+                    )
             if config.lan and found is None:
                 found = _start_lan_search(services, startup.first_run_id, transport, startup.swarm_key)
             # Until now only addresses that the user gave, or that lead to the run they named, were dialled.
@@ -231,11 +241,12 @@ async def open_daemon_context(
             check_may_be_listed(spec, config)
             check_spec(spec)
             startup.spec, disk = spec, LocalDisk(home.run_folder(run))
+            await disk.write_atomic(SPEC_FILE, canonical_bytes(spec))
             if later_plan(spec, await load_decisions(disk, no_decisions(spec))):
+                await book_with(parse_bootstrap(bootstrap, limits), disk, identity.peer, limits)
                 startup.follow_plan()
                 await trio.sleep_forever()
             _announce_run(spec)
-            await disk.write_atomic(SPEC_FILE, canonical_bytes(spec))
             with _as_last_run(home, run, may_return=not spec.follows):
                 yield DaemonContext(
                     start=start,
@@ -255,6 +266,12 @@ async def open_daemon_context(
                     metrics=metrics,
                     startup=startup,
                 )
+
+
+@cache
+def _page_token(_process: int) -> str:
+    """An open page keeps its permission while the process goes from one plan to the next."""
+    return new_token()
 
 
 def _keep_key(file: Path, startup: Startup, key: SwarmKey) -> None:
@@ -277,7 +294,9 @@ def _announce_run(spec: RunSpec) -> None:
     brief = rows[:1]
     if not spec.is_custom:
         limit = "up to " if spec.shared_data and spec.shared_data.epochs else ""
-        brief.append(("length", f"{limit}{pluralize(spec.train.steps, 'step')} per member"))
+        brief.append(
+            ("length", f"{limit}{pluralize(steps_before(spec) + spec.train.steps, 'step')} per member")
+        )
     if spec.shared_data:
         brief.append(("shared", f"every member downloads {shared_text(spec)}"))
     announce("run spec", rows, brief=brief, run=spec.name, model=model, data=data)
@@ -370,6 +389,17 @@ def _log_access_rules(key_file: Path | None, allowed: Collection[PeerId]) -> Non
         log.info("private swarm: only peers with its key can connect", key_file=str(key_file))
     if allowed:
         log.info("allow-list: only the listed peers can connect", peers=len(allowed))
+
+
+async def book_with(given: Sequence[PeerInfo], disk: LocalDisk, local: PeerId, limits: Limits) -> AddressBook:
+    """Store the bootstrap peers at once, because a joiner needs them if it is killed early or follows a change."""
+    book = AddressBook(disk, local=local, limits=limits, rng=random.Random())
+    await book.load()
+    for each in given:
+        book.add(each.peer, each.addresses, "bootstrap")
+    if given:
+        await book.save()
+    return book
 
 
 async def _known_members(home: Home, run: bytes, local: PeerId, limits: Limits) -> list[str]:

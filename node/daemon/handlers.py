@@ -13,7 +13,6 @@ from torch import Tensor
 from gossamer.common.background import in_thread
 from gossamer.common.errors import GossamerError
 from gossamer.node.base.base_location import base_files
-from gossamer.node.changes.deciding import change_plan
 from gossamer.node.daemon.contact_handlers import ContactHandlers
 from gossamer.node.daemon.control.describe import describe
 from gossamer.node.daemon.control.socket import (
@@ -40,6 +39,7 @@ from gossamer.node.daemon.generation import TextGenerator
 from gossamer.node.daemon.lobby import Lobby
 from gossamer.node.daemon.model_access import ModelAccess
 from gossamer.node.daemon.monitoring.recorder import HistoryRecorder
+from gossamer.node.daemon.plan_keeper import PlanKeeper
 from gossamer.node.daemon.result_recorder import ResultRecorder
 from gossamer.node.daemon.run_model import base_weights, default_best, read_weights
 from gossamer.node.downloads.progress import TimeLeft
@@ -63,10 +63,6 @@ from gossamer.node.params import Params
 from gossamer.node.peers import stewards
 from gossamer.node.progress.pause import check_pausable, check_trains
 from gossamer.node.result.score_table import Scored, ScoreRow, rows_of_run, score_rows
-from gossamer.node.runs.lineage import training_after
-from gossamer.node.runs.past_runs import PastRun
-from gossamer.node.runs.stored_run import StoredRun
-from gossamer.node.runs.trained_data import read_trained_data
 from gossamer.node.runs.trained_precision import rounding_of_base
 from gossamer.node.status import (
     FinishVotes,
@@ -99,10 +95,12 @@ class NodeHandlers(ContactHandlers):
         name: str,
         attach: Handler,
         earlier: EarlierSpec | None,
+        plans: PlanKeeper,
         run_folder: Path,
     ) -> None:
         super().__init__(node, name, node.stop)
         self._earlier = earlier
+        self._plans = plans
         self._run_folder = run_folder
         self._attach = attach
         self._node = node
@@ -208,20 +206,14 @@ class NodeHandlers(ContactHandlers):
         return {}
 
     async def change(self, request: Change) -> dict[str, Any]:
-        node, chain = self._node, self._mode.merge_chain()
-        if chain is None or request.run != node.contact.run_id:
+        if self._mode.merge_chain() is None or request.run != self._node.contact.run_id:
             raise GossamerError(
                 "this node is in another run than the one that was planned", fix="repeat the command"
             )
-        run = await StoredRun.read(node.runtime.disk, PastRun(request.run, node.spec, 0))
-        conversations = (await read_trained_data(run.disk)).has_conversations
-
-        def trained() -> EarlierSpec:
-            self.snapshot()  # This brings the history up to date.
-            current = dataclasses.replace(run, chain=chain, history=self._recorder.history)
-            return training_after(current, self._earlier, conversations)
-
-        spec = await change_plan(node, spec_from_bytes(request.spec), request.done, trained)
+        if request.undo:
+            spec = await self._plans.undo()
+        else:
+            spec = await self._plans.change(spec_from_bytes(request.spec), request.done, self.snapshot)
         return {"run": run_id(spec).hex(), "steps": spec.train.steps}
 
     def _other_peer(self, peer: str) -> PeerId:
@@ -286,7 +278,7 @@ class NodeHandlers(ContactHandlers):
         del weights
         if which == "base":
             return await in_thread(score_rows, [own])
-        if self._node.spec.starts_after_base:
+        if self._node.spec.measures_start:
             start = await scored("", await self._mode.initial_weights())
         return await in_thread(rows_of_run, await scored("base", await base_weights(self._node)), start, own)
 

@@ -30,6 +30,9 @@ from gossamer.training.spec.run_spec import RunSpec
 DaemonMain = Callable[[DaemonContext], Awaitable[bool]]
 """A daemon's main function, called once its resources are open. Returns whether it handed over."""
 
+PAGE_S = 2.5
+"""Before a change of plan, the dashboard stays up this long, so that an open page learns why it will be gone."""
+
 log = structlog.get_logger()
 
 
@@ -50,6 +53,8 @@ async def start_daemon(
     with startup.scope:
         async with open_daemon_context(start, startup, check_spec) as context:
             startup.handed_over = await main(context)
+            if startup.is_following and startup.page_url:
+                await trio.sleep(PAGE_S)
     if startup.is_following:
         raise PlanChanged(start.run_id)
     return startup.handed_over

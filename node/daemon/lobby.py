@@ -24,11 +24,12 @@ from gossamer.gossip.presence.poller import PresencePoller
 from gossamer.gossip.presence.start_gate import GateState, StartGate
 from gossamer.gossip.stored_file import JSON, StoredFile
 from gossamer.node.daemon.control.socket import Start
+from gossamer.node.home import run_files
 from gossamer.node.peers.contact import Contact
 from gossamer.node.status import WAIT_ADVICE, JoiningPeer, NodeStatus, PeerStatus, Phase, WaitStatus
 from gossamer.p2p.transport import PeerId, PeerInfo, Transport
 
-STATE_FILE = StoredFile("start.json", GateState, JSON)
+STATE_FILE = StoredFile(run_files.START, GateState, JSON)
 TICK_S = 0.25
 REMIND_S = 30.0
 HANDSHAKE_EVERY_S = 5.0

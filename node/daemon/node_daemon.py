@@ -31,6 +31,7 @@ from gossamer.node.daemon.monitoring.terminal import TERMINAL
 from gossamer.node.daemon.node_start import NodeStart, StartedBy
 from gossamer.node.daemon.overview import OverviewServer
 from gossamer.node.daemon.own_data import OwnData, check_data_is_used
+from gossamer.node.daemon.plan_keeper import PlanKeeper
 from gossamer.node.daemon.process.keep_awake import keep_awake, system_lock
 from gossamer.node.daemon.process.machine_watch import MachineWatch
 from gossamer.node.daemon.program_gateway import ProgramGateway
@@ -51,8 +52,10 @@ from gossamer.node.peers.contact import parse_bootstrap
 from gossamer.node.progress.pause import check_standby, check_trains, starts_paused
 from gossamer.node.result.examples import read_examples
 from gossamer.node.result.storage import read_measurements
+from gossamer.node.rules.plans import first_plan
 from gossamer.node.runs.lineage import training_before
 from gossamer.node.runs.past_runs import past_run
+from gossamer.node.runs.plans import read_earlier_plans
 from gossamer.node.runs.trained_data import DataRecorder, TrainedData
 from gossamer.node.runtime import NodeOptions, Runtime
 from gossamer.node.state.persistent_state import begin_incarnation
@@ -267,7 +270,7 @@ async def _run(
     recorder = await _open_recorder(context, node)
     measurements = await read_measurements(context.disk)
     results = ResultRecorder(node, training.model, recorder.history, measurements, config.measure)
-    earlier = await training_before(context.home, context.spec)
+    earlier = await training_before(context.home, first_plan(context.spec))
     commands = NodeHandlers(
         node,
         training.model,
@@ -277,12 +280,14 @@ async def _run(
         config.name,
         gateway.attach,
         earlier,
+        plans := PlanKeeper(context.home, node, recorder.history),
         context.home.run_folder(run_id(context.spec)),
     )
     summary = RunSummary(context.spec, config, context.home.adapt_commands)
     data = _data_recorder(context, node, training)
     background: list[Callable[[], Awaitable[None]]] = [
         data.run,
+        partial(plans.run, commands.snapshot),
         InterimMeasurer(node, training.model, results).run,
         OverviewServer(node, commands.snapshot).run,
         partial(_log_progress, node, commands),
@@ -315,7 +320,9 @@ async def _run(
 
 
 async def _open_recorder(context: DaemonContext, node: Node[Mode]) -> HistoryRecorder:
-    history = context.startup.history = await read_history(context.disk)
+    history = await read_history(context.disk)
+    history.plans = await read_earlier_plans(context.home, context.spec)
+    context.startup.history = history
     return HistoryRecorder(
         history,
         spec=context.spec,
@@ -400,6 +407,8 @@ async def _log_progress(node: Node[Mode], commands: NodeHandlers) -> None:
         elif node.loss is not None:
             facts["tokens_per_s"] = round(node.tokens_per_s)
         status = commands.snapshot()
+        if status.changes:
+            facts["of"] = status.steps_total
         if status.progress != status.step:
             facts["run_step"] = status.progress
         if status.remaining_s:

@@ -10,6 +10,7 @@ from gossamer.common.system import shell
 from gossamer.common.system.files import exists
 from gossamer.node.daemon.node_start import NodeStart
 from gossamer.node.downloads.hub_data import HubName, folder_of
+from gossamer.node.home import run_files
 from gossamer.node.home.config import NodeConfig
 from gossamer.node.home.folder import Home
 from gossamer.node.runs.run_options import has_been_up
@@ -27,7 +28,7 @@ from gossamer.training.privacy.protection import first_protected
 from gossamer.training.spec.run_spec import RunSpec, run_id
 from gossamer.training.spec.sections import JsonlDataSpec, TextDataSpec
 
-JOINED_FILE = "joined"
+JOINED_FILE = run_files.JOINED
 """Marks the folder of a run whose shared data is someone else's."""
 
 log = structlog.get_logger()

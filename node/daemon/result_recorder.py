@@ -175,12 +175,12 @@ class ResultRecorder:
             return
         self.measured = "the trained model"
         after = await self._model.ask(request, DocumentLosses, weights.tensors)
-        start = await self._losses_before(request, self._node.mode.initial_weights)
         base = (
             await self._losses_before(request, partial(base_weights, self._node))
             if spec.starts_after_base
             else None
         )
+        start = base if spec.follows else await self._losses_before(request, self._node.mode.initial_weights)
         comparison = compare_in_run(spec, base, start, after, self._model.facts.base_precision)
         self.measurements = self.measurements.with_comparison(weights.hash.hex(), comparison)
         await self._write(MEASUREMENTS_FILE, self.measurements)

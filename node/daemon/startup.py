@@ -23,6 +23,7 @@ from gossamer.node.daemon.control.socket import (
 )
 from gossamer.node.daemon.lobby import Lobby
 from gossamer.node.daemon.monitoring.activity import ACTIVITY
+from gossamer.node.history.earlier_plans import EarlierPlans
 from gossamer.node.history.run_history import RunHistory
 from gossamer.node.params import Params
 from gossamer.node.status import EMPTY_STATUS, NodeStatus
@@ -111,6 +112,7 @@ class Startup:
             uptime_s=trio.current_time() - self._began_s,
             addresses=self._own_addresses(),
             run_id=self.run_id.hex(),
+            first_run_id=self.first_run_id.hex(),
             run_name=self.run_name if spec is None else spec.name,
             model="" if spec is None else describe_model(spec.model),
             private=bool(self.swarm_key or self.ticket),
@@ -124,6 +126,10 @@ class Startup:
             bytes_received=0 if traffic is None else traffic.bytes_received,
             refusals={} if traffic is None else dict(traffic.connections_refused),
         )
+        if spec is not None and spec.follows:
+            history = RunHistory()
+            history.plans = EarlierPlans.of(spec)
+            status = history.whole(status)
         return self.annotate(status if self.lobby is None else self.lobby.annotate(status))
 
     async def stop(self, _: Stop) -> dict[str, Any]:

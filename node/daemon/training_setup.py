@@ -1,6 +1,5 @@
 """Obtains a node's base model and shared data, and sets up its trainer. The node does not exist yet."""
 
-import random
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import AbstractContextManager, ExitStack, asynccontextmanager, nullcontext
 from dataclasses import dataclass, replace
@@ -21,14 +20,13 @@ from gossamer.common.errors import GossamerError
 from gossamer.common.out_of_memory import explain_out_of_memory
 from gossamer.common.rate_limiter import RateLimiter
 from gossamer.gossip.blobs.store import BlobStore
-from gossamer.gossip.discovery.address_book import AddressBook
 from gossamer.gossip.merge.history.chain import RECORDS
 from gossamer.node.base.base import files_ref, start_ref, weights_ref
 from gossamer.node.base.base_location import remember_base
 from gossamer.node.base.base_source import BaseSource
 from gossamer.node.base.footprints import keeping_footprint
 from gossamer.node.compute import Compute
-from gossamer.node.daemon.context import AGENT, DaemonContext
+from gossamer.node.daemon.context import AGENT, DaemonContext, book_with
 from gossamer.node.daemon.join_costs import is_first_join, log_costs, log_costs_without_trainer
 from gossamer.node.daemon.model_access import (
     ModelAccess,
@@ -438,14 +436,8 @@ def _one_byte_task_of(context: DaemonContext, pretrained: Pretrained | None) -> 
 
 
 async def _holders(context: DaemonContext) -> BaseProviders:
-    """Also store the bootstrap peers at once, because a joiner that is killed early needs them."""
     given = parse_bootstrap(context.bootstrap, context.limits)
-    book = AddressBook(context.disk, local=context.identity.peer, limits=context.limits, rng=random.Random())
-    await book.load()
-    for each in given:
-        book.add(each.peer, each.addresses, "bootstrap")
-    if given:
-        await book.save()
+    book = await book_with(given, context.disk, context.identity.peer, context.limits)
     others = [peer for peer in reversed(book.peers()) if all(peer != each.peer for each in given)]
     known = [record for peer in others[:HOLDERS_KNOWN_MAX] if (record := book.get(peer)) is not None]
     limiter = RateLimiter(0, late_s_max=LATE_S_MAX)

@@ -45,7 +45,7 @@ from gossamer.node.status import (
 )
 from gossamer.training.privacy.spent import epsilon_text
 
-NAMES_SHOWN = 8
+NAMES_SHOWN = CHANGES_SHOWN = 8
 
 Kind = Literal["result", "state", "detail", "warning"]
 Lines = list[tuple[str, str]]
@@ -77,7 +77,7 @@ def status_rows(status: NodeStatus) -> list[Row]:
 def stored_rows(status: NodeStatus) -> list[Row]:
     """Return the rows that still hold when the node has stopped."""
     resume = [] if status.phase == "finished" else [("next", _resume_text(status))]
-    state = [*_privacy_lines(status), *_export_lines(status), *resume]
+    state = [*_steward_lines(status), *_privacy_lines(status), *_export_lines(status), *resume]
     return [*result_rows(status), *_rows("state", state), *_interim_rows(status), *warning_rows(status)]
 
 
@@ -221,10 +221,7 @@ def _steward_lines(status: NodeStatus) -> Lines:
     rows.append(
         ("notice", f"{status.notice_text} ({duration(status.notice.age_s)} ago)" if status.notice else "")
     )
-    if status.changed_at is not None:
-        rows.append(
-            ("plan", f"changed after {status.changed_at:.0%} of the work; the steps count from there")
-        )
+    rows += [("plan", change.text) for change in status.changes[-CHANGES_SHOWN:]]
     return [(label, one_line(text)) for label, text in rows if text]
 
 

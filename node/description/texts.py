@@ -59,7 +59,7 @@ def member_state(peer: PeerStatus) -> str:
 
 def run_progress_text(status: NodeStatus) -> str:
     """A run's schedule is divided among its members, and shortened by ``finish``, so it is not counted in steps."""
-    own = f"{pluralize(status.step, 'step')} taken here"
+    own = f"{pluralize(status.earlier_steps + status.step, 'step')} taken here"
     if not status.steps_total or status.phase == "finished":
         return own
     run = f"{percent(min(status.progress, status.steps_total), status.steps_total)}% of the run"
@@ -71,7 +71,9 @@ def weights_text(which: str | None, status: NodeStatus) -> str:
     if which == "base":
         return "the weights before training"
     if which == "best" and status.curve and status.curve.best:
-        return f"merge {status.curve.best.height:,}, which had the lowest held-out loss"
+        best = status.curve.best
+        name = f"the merge at step {best.step:,}" if status.changes else f"merge {best.height:,}"
+        return f"{name}, which had the lowest held-out loss"
     if status.phase == "finished":
         return "the final weights"
     merge = status.last_merge.height if status.last_merge else status.merges
@@ -187,7 +189,9 @@ def sparkline(values: Sequence[float]) -> str:
 
 
 def _point_text(point: CurvePoint) -> str:
-    return f"{point.loss:.4f} {f'at step {point.step:,}' if point.height else 'before training'}"
+    return (
+        f"{point.loss:.4f} {f'at step {point.step:,}' if point.height or point.step else 'before training'}"
+    )
 
 
 def shares_text(status: NodeStatus, contributions: Contributions) -> str:

@@ -19,7 +19,13 @@ from gossamer.gossip.notifier import ChangeNotifier
 from gossamer.node.downloads import hub
 from gossamer.node.downloads.files import Segment, SegmentFolder
 from gossamer.node.downloads.progress import LOG_EVERY_S, TimeLeft, log_download
-from gossamer.node.downloads.providers import ATTEMPTS, RETRY_S, BaseProviders
+from gossamer.node.downloads.providers import (
+    ATTEMPTS,
+    CHANGE_ATTEMPTS,
+    QUIET_ATTEMPTS,
+    RETRY_S,
+    BaseProviders,
+)
 
 HUB_REQUESTS_MAX, MEMBER_REQUESTS_MAX = 2, 3
 HUB_FALLBACK_S = 5.0
@@ -85,13 +91,18 @@ class SegmentFetch:
     async def _log_progress_until_stalled(self, scope: trio.CancelScope) -> None:
         received_max, progressed_s = 0, trio.current_time()
         time_left = TimeLeft()
-        while trio.current_time() - progressed_s < GIVE_UP_S:
+        patience_s, is_waiting = CHANGE_ATTEMPTS * RETRY_S if self._providers.waits_for else GIVE_UP_S, False
+        while trio.current_time() - progressed_s < patience_s:
             await trio.sleep(LOG_EVERY_S)
             received = self.received
             remaining_s = time_left.update(self._size - received, trio.current_time())
-            log_download(self._doing, received, self._size, remaining_s)
             if received > received_max:
-                received_max, progressed_s = received, trio.current_time()
+                received_max, progressed_s, is_waiting = received, trio.current_time(), False
+            if not self._providers.waits_for or trio.current_time() - progressed_s < QUIET_ATTEMPTS * RETRY_S:
+                log_download(self._doing, received, self._size, remaining_s)
+            elif not is_waiting:
+                is_waiting = True
+                self._providers.report_wait(self._folder.subject)
         scope.cancel()
 
     async def _ask_hub(self, source: HubSource) -> None:

@@ -35,10 +35,12 @@ from gossamer.gossip.discovery.messages import (
     WantOverview,
 )
 from gossamer.gossip.messages import BlobRef, GossipMessage
+from gossamer.gossip.presence.names import member_label, trusted_name
 from gossamer.gossip.reputation import PeerReputation
 from gossamer.node.downloads.plan_follower import PlanFollower
 from gossamer.node.downloads.progress import LOG_EVERY_S, TimeLeft, log_download
 from gossamer.node.downloads.subjects import MODEL, Subject
+from gossamer.node.rules.plans import changes_of, credit_before
 from gossamer.p2p.streams.rpc import call
 from gossamer.p2p.transport import PeerId, PeerInfo, ProtocolName, Transport
 from gossamer.training.spec.run_spec import first_run_id
@@ -46,7 +48,7 @@ from gossamer.training.spec.run_spec import first_run_id
 FETCH_TIMEOUT_S = 3600.0
 ATTEMPTS, RETRY_S = 40, 3.0
 """Give up after two minutes without progress. That leaves time for the first member to start."""
-CHANGE_ATTEMPTS = 200_000
+QUIET_ATTEMPTS, CHANGE_ATTEMPTS = 5, 200_000
 """After a change of plan, nobody is at the terminal, and the steward may be the only holder. This lasts a week."""
 OTHERS_S = 2.0
 OVERVIEW_S = 5.0
@@ -95,6 +97,22 @@ class BaseProviders:
     @property
     def has_peers(self) -> bool:
         return bool(self._seeds)
+
+    @property
+    def waits_for(self) -> str:
+        """After a change of plan, who is sure to have what is new. Otherwise it is empty."""
+        if not (self._follower and (spec := self._follower.spec).follows):
+            return ""
+        steward = changes_of(spec)[-1].by or ""
+        name = next((each.name for each in credit_before(spec) if each.peer == steward), "")
+        return member_label(steward, trusted_name(name)) if steward else "the steward"
+
+    def report_wait(self, subject: Subject) -> None:
+        log.info(
+            f"waiting for {self.waits_for}, who has changed the plan, or another member with the {subject.full_name};"
+            " the model so far: gossamer export --out PATH",
+            activity=True,
+        )
 
     def received(self, ref: BlobRef) -> int:
         return self.fetcher.progress_of(ref)[0]
@@ -191,7 +209,7 @@ class BaseProviders:
         why = "no member is known"
         log.info(f"fetching the {subject.full_name}", activity=True, bytes=ref.size)
         failures = received = 0
-        attempts = CHANGE_ATTEMPTS if self._follower and self._follower.spec.follows else ATTEMPTS
+        attempts = CHANGE_ATTEMPTS if self.waits_for else ATTEMPTS
         while self.has_peers and failures < attempts:
             try:
                 await self.refresh()
@@ -203,6 +221,8 @@ class BaseProviders:
                 log.debug("not fetched", why=why)
             before, received = received, self.received(ref)
             failures = 0 if received > before else failures + 1
+            if failures == QUIET_ATTEMPTS and self.waits_for:
+                self.report_wait(subject)
             await trio.sleep(RETRY_S)
         raise subject.unavailable(why)
 

@@ -22,6 +22,7 @@ from gossamer.gossip.membership.states import STUCK
 from gossamer.gossip.stewards.messages import EndRun, LimitPace
 from gossamer.gossip.stewards.stewardship import Stewardship
 from gossamer.gossip.stored_file import JSON, StoredFile
+from gossamer.node.home import run_files
 from gossamer.node.mode import Mode
 from gossamer.node.node import Node
 from gossamer.node.peers.heartbeat_fields import is_keeper
@@ -40,7 +41,7 @@ class StoredRequest(msgspec.Struct, frozen=True):
     """The requested end, on the wall clock."""
 
 
-FILE = StoredFile("finish.json", StoredRequest, JSON)
+FILE = StoredFile(run_files.FINISH, StoredRequest, JSON)
 
 
 def already_finished() -> GossamerError:

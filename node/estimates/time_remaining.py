@@ -178,7 +178,7 @@ def evidence_bytes(spec: RunSpec) -> int:
 
 
 def _compared_models(spec: RunSpec) -> int:
-    return 2 + spec.starts_after_base
+    return 2 + spec.measures_start
 
 
 def evaluation_steps(spec: RunSpec, held_out_bytes: int) -> float:

@@ -2,19 +2,22 @@
 
 import heapq
 import re
+from functools import cached_property
 
 import msgspec
+from msgspec.structs import replace
 
 from gossamer.gossip.disk import Disk
 from gossamer.gossip.merge.history.chain import MergeChain
 from gossamer.gossip.merge.messages import MergeRecord
 from gossamer.gossip.merge.rules.record import included_members
-from gossamer.gossip.presence.names import member_label
+from gossamer.gossip.presence.names import member_label, trusted_name
 from gossamer.gossip.stored_file import SEALED_JSON, StoredFile
+from gossamer.node.history.earlier_plans import EarlierPlans
 from gossamer.node.history.loss_curves import LossCurve, add_loss, losses_in
 from gossamer.node.history.tally import MEMBERS_MAX, MemberTally, MergeCounter
 from gossamer.node.rules.weighting import weighting_of
-from gossamer.node.status import Contributions, MemberContribution, NodeStatus, OwnReading
+from gossamer.node.status import Contributions, MemberContribution, NodeStatus, OwnReading, PlanChange
 from gossamer.training.spec.run_spec import RunSpec
 from gossamer.training.spec.schedules import Schedule
 
@@ -33,7 +36,9 @@ class KnownMember(msgspec.Struct):
     reading: OwnReading | None = None
 
 
-class RunHistory(msgspec.Struct):
+class RunHistory(msgspec.Struct, dict=True):
+    """The fields cover the present plan. The methods for views add the earlier ones."""
+
     own_peer: str = ""
     members: dict[str, KnownMember] = {}
     curves: dict[str, LossCurve] = {}
@@ -51,10 +56,57 @@ class RunHistory(msgspec.Struct):
     timed_tokens: int = 0
     timed_s: float = 0.0
     """The time in which this node trained on ``timed_tokens``, over all restarts and without pauses."""
+    own_steps: int = 0
+
+    @cached_property
+    def plans(self) -> EarlierPlans:
+        """It is assigned when the history is read, and is not stored."""
+        return EarlierPlans()
+
+    @property
+    def whole_curves(self) -> dict[str, LossCurve]:
+        return self.plans.whole_curves(self.curves) if self.plans.marks else self.curves
+
+    def whole(self, status: NodeStatus) -> NodeStatus:
+        """Return the ``status`` of the present plan as that of the whole run, with the contributions."""
+        plans, contributions = self.plans, self.contributions()
+        peers = [replace(each, step=each.step + plans.steps.get(each.peer, 0)) for each in status.peers]
+        if contributions is not None:
+            counted = [self.contribution_of(peer.peer) for peer in peers]
+            peers = [
+                replace(peer, merges_contributed=member.merges, merge_share=member.share)
+                for peer, member in zip(peers, counted, strict=True)
+            ]
+        status = replace(status, contributions=contributions, peers=peers)
+        if not plans.changes:
+            return status
+        before, reading = plans.changes[-1].step, status.reading
+        if reading:
+            most = reading.epochs_max and reading.epochs_max + plans.epochs
+            reading = replace(reading, epochs=reading.epochs + plans.epochs, epochs_max=most)
+        return replace(
+            status,
+            peers=[replace(each, tokens=each.tokens + plans.credit_of(each.peer).tokens) for each in peers],
+            run_step=before + min(status.progress, status.steps_total),
+            steps_total=before + status.steps_total,
+            earlier_steps=plans.steps.get(self.own_peer, 0),
+            reading=reading,
+            curve=plans.whole_held_out(status.curve),
+            loss_at_start=plans.loss_at_start,
+            changed_at=before / max(1, before + status.steps_total),
+            changes=self.changes(),
+            change_marks=plans.marks,
+        )
+
+    def changes(self) -> list[PlanChange]:
+        return [
+            PlanChange(each.step, each.at, self.label(each.by) if each.by else "a steward", each.what)
+            for each in self.plans.changes
+        ]
 
     def observe(self, status: NodeStatus) -> None:
         """Record the members' names, token counts and training losses, and how much data was read."""
-        self.own_peer = status.peer
+        self.own_peer, self.own_steps = status.peer, status.step
         if status.phase == "finished":
             self.is_finished = True
         elif status.phase == "training":  # A run can resume when members that were apart return.
@@ -103,7 +155,10 @@ class RunHistory(msgspec.Struct):
         return sorted({*self.members, *self.counter.current.members} - present)
 
     def label(self, peer: str) -> str:
-        return member_label(peer, self.members.get(peer, KnownMember()).name)
+        return member_label(peer, self.name_of(peer))
+
+    def name_of(self, peer: str) -> str:
+        return self.members.get(peer, KnownMember()).name or trusted_name(self.plans.credit_of(peer).name)
 
     def with_names(self, text: str) -> str:
         """Replace the ids of known members, which is all that the protocols know, by their labels."""
@@ -123,7 +178,21 @@ class RunHistory(msgspec.Struct):
         if peer in tally.tokens:
             accepted = max(0, tally.tokens[peer] - tally.rejected.get(peer, 0))
             return round(accepted * self.counter.kept_share(peer, height))
-        return 0 if tally.tokens else self.tokens_of(peer, height)
+        is_unmerged = tally.tokens or (self.plans.changes and not tally.merges)
+        return 0 if is_unmerged else self.tokens_of(peer, height)
+
+    def credited_tokens_of(self, peer: str, height: int | None = None) -> int | None:
+        """Like ``merged_tokens_of``, under all plans."""
+        tokens = self.merged_tokens_of(peer, height)
+        return (tokens or 0) + self.plans.credit_of(peer).tokens or tokens
+
+    def share_of(self, peer: str, height: int | None = None) -> float:
+        """Return the member's part of the model, under all plans."""
+        share = self.counter.share_of(peer, height)
+        if not (earlier := self.plans.tokens):
+            return share
+        merged = sum(self.merged_tokens_of(each, height) or 0 for each in self.counter.current.members)
+        return (share * merged + self.plans.credit_of(peer).tokens) / (merged + earlier)
 
     def epochs_of(self, peer: str, height: int | None = None) -> float | None:
         """Return how much of the data of ``peer`` the merge at ``height`` holds, by default the last."""
@@ -146,37 +215,40 @@ class RunHistory(msgspec.Struct):
         return min(1.0, (self.merged_tokens_of(peer, height) or 0) / trained) if trained else 0.0
 
     def contribution_of(self, peer: str, height: int | None = None) -> MemberContribution:
-        known = self.members.get(peer, KnownMember())
-        counted = self.counter.current.members.get(peer, MemberTally())
+        counted, earlier = self.counter.current.members.get(peer, MemberTally()), self.plans.credit_of(peer)
+        tokens, epochs = self.tokens_of(peer, height), self.epochs_of(peer, height)
         return MemberContribution(
             peer=peer,
-            name=known.name,
-            tokens=self.tokens_of(peer, height),
-            merges=counted.merges,
-            share=self.counter.share_of(peer, height),
-            epochs=self.epochs_of(peer, height),
+            name=self.name_of(peer),
+            tokens=(tokens or 0) + earlier.tokens or tokens,
+            merges=counted.merges + earlier.merges,
+            share=self.share_of(peer, height),
+            epochs=None if epochs is None else epochs + self.plans.epochs,
         )
 
     def contributions(self, height: int | None = None) -> Contributions | None:
         """Return the largest contributions and this node's own, or None before the first merge."""
-        tally = self.counter.current
-        if not tally.merges:
+        tally, plans = self.counter.current, self.plans
+        if not (tally.merges or plans.members):
             return None
-        peers = sorted({*tally.members, *self.members}, key=lambda peer: (-self._weight_of(peer), peer))
+        peers = sorted(
+            {*tally.members, *self.members, *plans.members}, key=lambda peer: (-self._weight_of(peer), peer)
+        )
         listed = peers[:MEMBERS_LISTED_MAX]
         if self.own_peer in peers[MEMBERS_LISTED_MAX:]:
             listed[-1] = self.own_peer
+        members = [self.contribution_of(peer, height) for peer in listed]
         return Contributions(
-            merges=tally.height,
-            merges_counted=tally.merges,
+            merges=plans.merges + tally.height,
+            merges_counted=plans.merges + tally.merges,
             member_count=len(peers),
-            members=[self.contribution_of(peer, height) for peer in listed],
+            members=sorted(members, key=lambda member: -member.share) if plans.members else members,
             finished_without=[*map(self.label, self.finished_without)],
         )
 
     def _weight_of(self, peer: str) -> float:
         counted = self.counter.current.members.get(peer)
-        return 0.0 if counted is None else counted.kept
+        return (0.0 if counted is None else counted.kept) + self.plans.credit_of(peer).tokens
 
 
 HISTORY_FILE = StoredFile(PATH, RunHistory, SEALED_JSON)

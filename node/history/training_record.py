@@ -5,7 +5,7 @@ from collections.abc import Iterable
 from dataclasses import replace
 
 from gossamer.gossip.presence.names import member_label, shown_id, trusted_name
-from gossamer.node.history.run_history import MEMBERS_LISTED_MAX, KnownMember, RunHistory
+from gossamer.node.history.run_history import MEMBERS_LISTED_MAX, RunHistory
 from gossamer.node.status import CurvePoint, HeldOutCurve, MergeReport
 from gossamer.training.publish.model_card import HeldOutPoint, MemberRow, TrainingCurve, TrainingRecord
 from gossamer.training.spec.earlier import MEMBERS_MAX, EarlierMember, EarlierSpec
@@ -17,14 +17,17 @@ def training_record(
     merge: MergeReport | None = None,
     earlier: EarlierSpec | None = None,
 ) -> TrainingRecord:
-    """Return a copy of the figures for the weights of ``merge``, which another thread may read while the node runs."""
-    label, height = history.label, merge.height if merge else None
+    """Return a copy of the figures for the weights of ``merge``, which another thread may read while the node runs.
+
+    ``held_out`` is the curve of the whole run, and ``earlier`` is the training before its first plan.
+    """
+    label, height, plans = history.label, merge.height if merge else None, history.plans
     contributions, tally = history.contributions(height), history.counter.current
     members = [] if contributions is None else contributions.members
     rows = {
         m.peer: MemberRow(
             label=label(m.peer),
-            tokens=history.merged_tokens_of(m.peer, height),
+            tokens=history.credited_tokens_of(m.peer, height),
             merges=m.merges,
             share=m.share,
             epochs=m.epochs,
@@ -34,21 +37,24 @@ def training_record(
     }
     left_out = 0 if contributions is None else contributions.member_count - len(members)
     tokens = sum(history.merged_tokens_of(peer, height) or 0 for peer in tally.members)
-    credited = _with_earlier(rows, tokens, earlier) if earlier else [*rows.values()]
+    credited = _with_earlier(rows, tokens + plans.tokens, earlier) if earlier else [*rows.values()]
     return TrainingRecord(
         members=credited[:MEMBERS_LISTED_MAX],
         members_left_out=left_out + len(credited[MEMBERS_LISTED_MAX:]),
         merges=tally.height,
         merges_counted=tally.merges,
         tokens=tokens,
+        earlier_plans=plans.tokens,
+        changes=[each.text for each in history.changes()],
+        change_marks=[*plans.marks],
         rollbacks=[each for each in tally.rollbacks if height is None or each[0] <= height],
         earlier=earlier,
-        credited=summed(members_in(history, height)),
-        curves=[TrainingCurve(label(peer), [*c.step], [*c.loss]) for peer, c in history.curves.items()],
+        credited=summed([*plans.members.values(), *members_in(history, height)]),
+        curves=[TrainingCurve(label(peer), [*c.step], [*c.loss]) for peer, c in history.whole_curves.items()],
         held_out=[] if held_out is None else [*map(_point, held_out.points)],
         best=_point(held_out.best) if held_out and held_out.best and held_out.best_is_clear else None,
         sample_tokens=0 if held_out is None else held_out.sample_size,
-        epochs=history.epochs and history.epochs_of(history.own_peer, height),
+        epochs=history.epochs and history.contribution_of(history.own_peer, height).epochs,
         finished_without=[*map(label, history.finished_without)],
     )
 
@@ -59,7 +65,7 @@ def members_in(history: RunHistory, height: int | None) -> list[EarlierMember]:
     return [
         EarlierMember(
             peer=peer,
-            name=history.members.get(peer, KnownMember()).name,
+            name=history.name_of(peer),
             tokens=history.merged_tokens_of(peer, height) or 0,
             merges=merged[peer].merges if merged else 0,
         )

@@ -26,6 +26,7 @@ from gossamer.common.system.access import (
     permission_fix,
     restrict_folder,
 )
+from gossamer.node.home.run_files import SWARM_KEY
 
 SOCKET_PATH_BYTES_MAX = 100
 """Unix socket paths are limited to 104 bytes on macOS and 108 on Linux, including the terminating zero."""
@@ -122,7 +123,7 @@ class Home:
 
     def swarm_key_file(self, run: bytes) -> Path:
         """Return the path of a private swarm's key. An open swarm has no such file."""
-        return self.run_folder(run) / "swarm.key"
+        return self.run_folder(run) / SWARM_KEY
 
     def run_folder(self, run: bytes) -> Path:
         return self.runs_folder / run.hex()[:16]

@@ -17,7 +17,8 @@ from gossamer.node.status import KeptBranch
 
 KEPT_MAX = 4
 """The newest branch is kept, and of the others those with the most of this node's tokens."""
-FILES = WeightFiles("branches")
+FOLDER = "branches"
+FILES = WeightFiles(FOLDER)
 
 
 class KeptBranches(msgspec.Struct, frozen=True):

@@ -33,6 +33,7 @@ from gossamer.node.model.results import with_result, write_result
 from gossamer.node.model.rounded_base import choose_base
 from gossamer.node.model.stored_weights import open_store, stored_weights
 from gossamer.node.model.weights import ModelKind
+from gossamer.node.rules.plans import first_plan
 from gossamer.node.runs.lineage import training_before
 from gossamer.node.runs.past_runs import PastRun, has_base
 from gossamer.node.runs.program_state import unmerged_tensors
@@ -79,10 +80,11 @@ async def export_last(
     if request.merges_adapters(run.spec) and (dtype := rounding_of_base(home.run_folder(run.id))):
         choice = await choose_base(run.spec, dtype, partial(compare_bases, dtype, layout.views(values)))
         provenance = dataclasses.replace(provenance, rounded_base=choice)
-    earlier = await training_before(home, run.spec)
+    earlier = await training_before(home, first_plan(run.spec))
     digest = provenance.state or model_hash(run.spec, values)
     provenance = with_result(provenance, digest, run.spec, stored.measurements, history)
-    record = training_record(history, provenance.curve.summary(), provenance.merge, earlier)
+    curve = history.plans.whole_held_out(provenance.curve.summary())
+    record = training_record(history, curve, provenance.merge, earlier)
     return write_result(
         WriteExport(request, digest, provenance, record, list(await base_files(disk))),
         run.spec,

@@ -4,7 +4,6 @@ Such a spec names no initial weights, so all members derive the same successor. 
 step that it has, and their first merge averages them.
 """
 
-from gossamer.gossip.discovery.address_book import PATH as PEERS_FILE
 from gossamer.node.home.disk import LocalDisk
 from gossamer.node.home.folder import Home
 from gossamer.node.model.last_result import stored_model
@@ -15,8 +14,6 @@ from gossamer.node.runs.stored_run import StoredRun
 from gossamer.node.state.checkpoints import Checkpoints
 from gossamer.training.serialization import read_safetensors
 from gossamer.training.spec.run_spec import RunSpec, run_id
-
-KEPT = (program_state.FILE, PEERS_FILE, "start.json")
 
 
 async def succeed_loop(home: Home, closed: PastRun) -> RunSpec:
@@ -29,5 +26,5 @@ async def succeed_loop(home: Home, closed: PastRun) -> RunSpec:
             tokens = int(read_safetensors(checkpoint.state)[1]["tokens"])
             parts = program_state.checkpoint_parts(run_id(spec), weights, checkpoint.step, tokens)
             await Checkpoints(LocalDisk(folder)).save(checkpoint.step, parts)
-        successors.commit(home, closed, spec, folder, KEPT)
+        successors.commit(home, closed, spec, folder, (*successors.KEPT, program_state.FILE))
     return spec

@@ -22,7 +22,8 @@ from gossamer.node.model.requests import WriteExport
 from gossamer.node.model.weights import Provenance
 from gossamer.node.result.report import run_result
 from gossamer.node.result.storage import Measurements
-from gossamer.node.runs.lineage import exported_history, private_runs_through
+from gossamer.node.rules.plans import first_plan
+from gossamer.node.runs.lineage import exported_history, private_runs_through, stated_sources
 from gossamer.node.status import RunResult
 from gossamer.training.inner.tasks import Task
 from gossamer.training.models.definition.extras import INSTALL
@@ -64,9 +65,8 @@ def with_result(
 ) -> Provenance:
     """Add the result of the exported weights, whose hash is ``weights``."""
     merge = provenance.merge
-    losses = measurements.of(
-        weights.hex(), provenance.loss_at_start, merge.loss_merged if merge else provenance.loss
-    )
+    before = history.plans.loss_before(provenance.loss_at_start)
+    losses = measurements.of(weights.hex(), before, merge.loss_merged if merge else provenance.loss)
     result = run_result(spec, losses, history, own="the exporting member")
     is_latest = merge.height == history.counter.current.height if merge else bool(spec.one_byte)
     if not (history.is_finished and is_latest):  # These sentences are about the whole run.
@@ -158,17 +158,18 @@ def _card(
         data=shared_text(spec) if spec.shared_data else _OWN_DATA[str(spec.data.__struct_config__.tag)],
         shared=spec.shared_data,
         about=spec.card or NO_CARD,
+        sources=stated_sources(spec),
         tokens=provenance.tokens,
         loss_before=result.loss_before if result else None,
         loss_after=result.loss_after if result else None,
         bits_before=result.bits_per_byte_before if result else None,
         bits_after=result.bits_per_byte_after if result else None,
         sentences=[*(_sentences(result, record) if result else ()), *([choice.text] if choice else ())],
-        has_start=bool(spec.start),
+        has_start=bool(first_plan(spec).start),
         merge=None if merge is None else merge.height,
         record=record,
         plain_completions=plain_completions,
-        private_runs=private_runs_through(spec, record.earlier),
+        private_runs=private_runs_through(spec, (spec.follows and spec.earlier) or record.earlier),
     )
     return private_card(card, spec.privacy.epsilon) if spec.privacy else card
 

@@ -76,7 +76,7 @@ class ScoreJob:
             if which == "base":
                 return score_rows([score(which, weights=weights)])
             base, start = score("base", weights=await read("base")), None
-            if run.spec.starts_after_base:
+            if run.spec.measures_start:
                 start = score(START, weights=await stored_initial_weights(home, run, tuned, layout))
             return rows_of_run(base, start, score(which, weights=weights))
 

@@ -15,6 +15,7 @@ from gossamer.gossip.disk import Disk
 from gossamer.gossip.messages import BLOCKED_MAX
 from gossamer.gossip.reputation import PeerReputation
 from gossamer.gossip.stored_file import HASHED_JSON, StoredFile
+from gossamer.node.home import run_files
 from gossamer.node.home.folder import runtime_fix_for
 from gossamer.p2p.transport import PeerId
 
@@ -25,7 +26,7 @@ class _Stored(msgspec.Struct, frozen=True):
     reasons: dict[PeerId, str]
 
 
-FILE = StoredFile("blocked.json", _Stored, HASHED_JSON)
+FILE = StoredFile(run_files.BLOCKED, _Stored, HASHED_JSON)
 
 
 class BlockList:

@@ -201,7 +201,8 @@ class CurveRecorder:
         async with self._lock:
             await self._prepare()
             own, lowest = self.curve.best, self.curve.lowest
-            if own is None or lowest is None or other.point.height >= self.curve.points[-1].height:
+            points = self.curve.points
+            if own is None or lowest is None or not points or other.point.height >= points[-1].height:
                 return False
             measured, seconds = await self._measure(weights, step=other.point.step, height=other.point.height)
             self.budget.spend(seconds)

@@ -115,6 +115,8 @@ def merged_problem(spec: RunSpec, merged: float | None, at_start: float | None) 
 
 
 def advice(spec: RunSpec, change: str) -> str:
+    if spec.follows and change == "lower":
+        return "If the last change of plan caused this, a steward can return: gossamer train change --undo"
     one_byte = isinstance(spec.one_byte, OneByteSpec)
     rate = "step_size under [one_byte]" if one_byte else "learning_rate under [optimizer]"
     return f"In the run spec, {change} {rate}, then start a new run: gossamer run --run SPEC.toml"

@@ -15,6 +15,7 @@ import trio
 from gossamer.common.errors import GossamerError
 from gossamer.gossip.notifier import ChangeNotifier
 from gossamer.gossip.stored_file import JSON, StoredFile
+from gossamer.node.home import run_files
 from gossamer.node.home.hours import Hours
 from gossamer.node.runtime import NodeOptions, Runtime
 from gossamer.node.status import PauseStage, PauseStatus, YieldsTo
@@ -81,7 +82,7 @@ class PauseRequest(msgspec.Struct, frozen=True):
     until_s: float | None = 0.0
 
 
-FILE = StoredFile("pause.json", PauseRequest, JSON)
+FILE = StoredFile(run_files.PAUSE, PauseRequest, JSON)
 
 
 class Pause:

@@ -7,6 +7,7 @@ from gossamer.node.result.chat_report import TAUGHT, chat_result, chat_verdict, 
 from gossamer.node.result.comparison import ChatComparison, Comparison
 from gossamer.node.result.pair_comparison import PairComparison
 from gossamer.node.result.storage import Measurements
+from gossamer.node.rules.plans import first_plan
 from gossamer.node.status import Finding, InterimResult, MemberPart, PairsResult, RunResult, SourceResult
 from gossamer.training.privacy.spent import epsilon_text
 from gossamer.training.spec.models import HuggingFaceSpec, MlpSpec
@@ -33,7 +34,7 @@ def run_result(
     """
     unit, members = spec.model.unit, _parts(history)
     tokens = sum(member.tokens or 0 for member in members)
-    own_tokens = history.merged_tokens_of(history.own_peer) or 0
+    own_tokens = history.credited_tokens_of(history.own_peer) or 0
     trained_s = alone_s = None
     if history.timed_tokens and 0 < own_tokens < tokens:
         trained_s, alone_s = (
@@ -41,7 +42,7 @@ def run_result(
         )
     about = "at least" if any(member.tokens is None for member in members) else "about"
     last_run, compared, vote = _last_run(spec, losses), losses.from_base or losses, losses.vote
-    losses = compared.leading
+    has_base, losses = losses.from_base is not None, compared.leading
     sources, pairs, bits = _sources(spec, compared), _pairs(spec, compared), losses.bits or Comparison()
     findings = [
         ("score", _bits_text(bits)),
@@ -56,8 +57,9 @@ def run_result(
     ]
     verdict_text = _verdict_text(losses, _held_out_name(spec, own), own)
     verdict_text += _elsewhere(sources, pairs, compared.chat)
-    if spec.starts_after_base and losses.before is not None:
-        verdict_text = f"{AGAINST_BASE if last_run else ONLY_LAST_RUN}, {verdict_text}"
+    first = first_plan(spec)
+    if (first.starts_after_base or (spec.follows and first.start)) and losses.before is not None:
+        verdict_text = f"{AGAINST_BASE if has_base else ONLY_LAST_RUN}, {verdict_text}"
     return RunResult(
         sources=sources,
         loss_before=losses.before,
@@ -112,7 +114,7 @@ def _privacy_text(spec: RunSpec, members: list[MemberPart], history: RunHistory,
 
 def _last_run(spec: RunSpec, losses: Comparison) -> SourceResult | None:
     """Return the change since the start of a continued run, if the result leads with that since the base model."""
-    if losses.from_base is None:
+    if losses.from_base is None or spec.follows:
         return None
     own, pairs = losses.leading, losses.pairs
     figure, lead = ("bits per byte", own.bits) if own.bits else ("the loss", own)
@@ -325,8 +327,8 @@ def _also_trained(losses: Comparison) -> str:
 def _parts(history: RunHistory) -> list[MemberPart]:
     """Return the members whose training is in the model: this one, then the others by descending share."""
     tally = history.counter.current
-    if tally.weight:
-        shares = {peer: history.counter.share_of(peer) for peer in tally.members}
+    if tally.weight or history.plans.members:
+        shares = {peer: history.share_of(peer) for peer in (*tally.members, *history.plans.members)}
     else:
         tokens = {peer: member.tokens for peer, member in history.members.items() if member.tokens}
         total = sum(tokens.values())
@@ -336,7 +338,7 @@ def _parts(history: RunHistory) -> list[MemberPart]:
             peer=peer,
             label=history.label(peer),
             epsilon=history.epsilon_of(peer),
-            tokens=history.merged_tokens_of(peer),
+            tokens=history.credited_tokens_of(peer),
             share=shares[peer],
         )
         for peer in sorted(shares, key=lambda peer: (peer != history.own_peer, -shares[peer], peer))

@@ -5,18 +5,21 @@ can check it however many changes it has missed.
 """
 
 import math
+from collections import Counter
+from collections.abc import Sequence
 from dataclasses import replace
 from typing import Any
 
 from blake3 import blake3
 from msgspec import UNSET, structs
 
-from gossamer.gossip.merge.messages import RosterEntry, Standing
+from gossamer.gossip.merge.messages import MemberWork, RosterEntry, Standing
 from gossamer.gossip.merge.rules.record import MergeRound
 from gossamer.gossip.merge.rules.standings import no_standing
 from gossamer.gossip.stewards.decisions import Decisions
 from gossamer.gossip.stewards.messages import ChangePlan
-from gossamer.training.spec.follows import SEATS_MAX, FollowsSpec, Seat
+from gossamer.node.rules.plans import RANKS_PER_CHANGE, rank_of
+from gossamer.training.spec.follows import SEATS_MAX, FollowsSpec, Merged, Seat
 from gossamer.training.spec.run_spec import (
     RunSpec,
     SpecError,
@@ -26,9 +29,6 @@ from gossamer.training.spec.run_spec import (
     spec_from_bytes,
 )
 from gossamer.training.spec.schedules import Schedule
-
-RANKS_PER_CHANGE = 1 << 34
-"""More than any time in seconds since the Unix epoch."""
 
 
 def no_decisions(spec: RunSpec) -> Decisions:
@@ -41,7 +41,7 @@ def later_plan(spec: RunSpec, known: Decisions) -> ChangePlan | None:
     if (change := known.latest(ChangePlan)) is None:
         return None
     plan = change.choice
-    return plan if (plan.rank, blake3(plan.spec).digest()) > (_rank(spec), run_id(spec)) else None
+    return plan if (plan.rank, blake3(plan.spec).digest()) > (rank_of(spec), run_id(spec)) else None
 
 
 def successor_in(plan: ChangePlan, spec: RunSpec) -> RunSpec:
@@ -87,13 +87,37 @@ def following(spec: RunSpec, round_: MergeRound, wall_time_s: float) -> FollowsS
     standings = {each.peer: each for each in (*map(no_standing, sorted(round_.members)), *round_.standings)}
     seats = [Seat(votes=peer in round_.members, **_earned(each)) for peer, each in standings.items()]
     seats.sort(key=lambda seat: (not seat.votes, -seat.accepted))
+    merged = _merged_through(spec, round_.work)
     return FollowsSpec(
         first=spec.follows.first if spec.follows else canonical_bytes(spec),
-        rank=(_rank(spec) // RANKS_PER_CHANGE + 2) * RANKS_PER_CHANGE - 1 - max(0, int(wall_time_s)),
+        rank=(rank_of(spec) // RANKS_PER_CHANGE + 2) * RANKS_PER_CHANGE - 1 - max(0, int(wall_time_s)),
         merge=round_.parent.hex(),
         share_left=spec.share_left * (1 - Schedule.of(spec).fraction_at(round_.point)),
         seats=tuple(seats[:SEATS_MAX]),
+        merged=UNSET if merged is None else tuple(Merged(*each) for each in merged.most_common(SEATS_MAX)),
     )
+
+
+def _merged_through(spec: RunSpec, work: Sequence[MemberWork]) -> Counter[str] | None:
+    """Return each member's tokens in the earlier plans and in ``work``, or None if those are unknown."""
+    if (earlier := spec.follows.merged if spec.follows else ()) is UNSET:
+        return None
+    own = Counter({each.peer[-8:]: each.tokens for each in work})
+    return own + Counter({each.peer: each.tokens for each in earlier})
+
+
+def branch_lead(
+    spec: RunSpec, work: Sequence[MemberWork], successor: RunSpec, peer: str, unmerged: int = 0
+) -> tuple[int, float]:
+    """Return the tokens of ``peer`` in ``work`` that ``successor`` lacks, and their share of all since the fork.
+
+    Branches are combined in proportion to their tokens, so each member brings that share of their difference.
+    """
+    own, theirs = _merged_through(spec, work), _merged_through(successor, ())
+    if own is None or theirs is None or (len(theirs) == SEATS_MAX and peer[-8:] not in theirs):
+        return 0, 0.0
+    lead = (own - theirs)[peer[-8:]]
+    return lead, (lead + unmerged) / max(1, unmerged + (own - theirs).total() + (theirs - own).total())
 
 
 def first_round(spec: RunSpec) -> MergeRound:
@@ -110,7 +134,3 @@ def first_round(spec: RunSpec) -> MergeRound:
 
 def _earned(standing: Standing | Seat) -> dict[str, Any]:
     return {name: getattr(standing, name) for name in ("peer", "agreement", "accepted", "rejected", "streak")}
-
-
-def _rank(spec: RunSpec) -> int:
-    return spec.follows.rank if spec.follows else 0

@@ -10,9 +10,10 @@ from msgspec import UNSET, UnsetType
 from msgspec.structs import replace
 
 from gossamer.gossip.presence.names import shown_id
-from gossamer.node.data_text import data_text, shared_text
+from gossamer.node.data_text import data_text, source_text
 from gossamer.node.history.training_record import members_in, summed
 from gossamer.node.home.folder import Home
+from gossamer.node.rules.plans import first_plan, terms_of
 from gossamer.node.runs.past_runs import PastRun, continued_run, past_run
 from gossamer.node.runs.stored_run import StoredRun
 from gossamer.node.runs.trained_data import read_trained_data
@@ -130,13 +131,14 @@ def training_after(
     spec, before = run.spec, before or NO_TRAINING
     members = _members(run, is_best)
     tokens = sum(member.tokens for member in members)
-    rate = spec.optimizer.learning_rate
+    rate, continued = spec.optimizer.learning_rate, first_plan(spec).earlier if spec.follows else before
+    runs = (*(continued.runs if continued else ()), _summary(spec, run.history.plans.tokens + tokens))
     return EarlierSpec(
         tokens=before.tokens + tokens,
         length=before.length + _trained_length(run, is_best),
         peak_rate=run.rate_factor * (before.peak_rate if rate == before.planned_rate else rate),
         planned_rate=0.0,
-        runs=(*before.runs, _summary(spec, tokens))[-CONTINUED_RUNS_MAX:],
+        runs=runs[-CONTINUED_RUNS_MAX:],
         members=summed([*before.members, *members]),
         private_runs=private_runs_through(spec, before) or UNSET,
         sources=_sources_through(spec, before),
@@ -146,8 +148,18 @@ def training_after(
 
 def _sources_through(spec: RunSpec, before: EarlierSpec) -> tuple[EarlierSource, ...] | UnsetType:
     card = spec.card or NO_CARD
-    sources = dict.fromkeys([*(before.sources or ()), EarlierSource(card.data_source, card.data_license)])
+    own = [terms for _, terms in stated_sources(spec)] or [EarlierSource(card.data_source, card.data_license)]
+    withdrawn = spec.earlier.sources if spec.earlier and spec.follows else ()
+    sources = dict.fromkeys([*(before.sources or ()), *(withdrawn or ()), *own])
     return tuple(each for each in sources if each.source or each.license)[-SOURCES_MAX:] or UNSET
+
+
+def stated_sources(spec: RunSpec) -> list[tuple[str, EarlierSource]]:
+    """Describe the shared data, in one entry for each origin and license."""
+    texts: dict[EarlierSource, list[str]] = {}
+    for source, _ in spec.shared_sources:
+        texts.setdefault(terms_of(source, spec), []).append(source_text(source))
+    return [(" and ".join(each), terms) for terms, each in texts.items()]
 
 
 def _members(run: StoredRun, is_best: bool) -> list[EarlierMember]:
@@ -157,15 +169,20 @@ def _members(run: StoredRun, is_best: bool) -> list[EarlierMember]:
 
 def _summary(spec: RunSpec, tokens: int) -> EarlierRun:
     card = spec.card or NO_CARD
-    data = shared_text(spec) if spec.shared_data else data_text(spec)
+    sources = stated_sources(spec) or [(data_text(spec), EarlierSource(card.data_source, card.data_license))]
     facts = (
-        card.data_license and f"license: {card.data_license}",
-        card.data_source and f"source: {card.data_source}",
+        fact
+        for text, terms in sources
+        for fact in (
+            text,
+            terms.license and f"license: {terms.license}",
+            terms.source and f"source: {terms.source}",
+        )
     )
     return EarlierRun(
         name=spec.name,
         id=run_id(spec).hex(),
-        data="; ".join(filter(None, (data, *facts)))[:DATA_CHARS_MAX],
+        data="; ".join(filter(None, facts))[:DATA_CHARS_MAX],
         tokens=tokens,
         closed=spec.is_closed or UNSET,
     )

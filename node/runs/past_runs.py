@@ -18,9 +18,10 @@ from gossamer.gossip.blobs.manifests import FOLDER as BLOBS
 from gossamer.gossip.merge.history.chain import RECORDS
 from gossamer.node.home.folder import BASE_FOLDER, CONTINUED_FOLDER, SPEC_FILE, Home
 from gossamer.node.migrate.closed_specs import stored_spec
+from gossamer.node.rules.plans import changes_of, is_undone
 from gossamer.node.state.checkpoints import FOLDER, checkpoint_step_of
 from gossamer.training.spec.models import HuggingFaceSpec
-from gossamer.training.spec.run_spec import RunSpec, SpecError
+from gossamer.training.spec.run_spec import RunSpec, SpecError, first_run_id
 
 
 class UnreadableRun(GossamerError):
@@ -60,7 +61,25 @@ def unreadable_runs(home: Home) -> list[UnreadableRun]:
 def last_stored_run(home: Home) -> PastRun | None:
     """Return the home's default run, or None if nothing of it is stored. Raises UnreadableRun."""
     run = home.remembered_run()
-    return _read(home.run_folder(run)) if run is not None and _holds_a_run(home.run_folder(run)) else None
+    if run is None or not _holds_a_run(home.run_folder(run)):
+        return None
+    return trained_plan(home, _read(home.run_folder(run)))
+
+
+def earlier_plans(home: Home, spec: RunSpec) -> list[PastRun]:
+    """Return the stored plans that led to ``spec``, oldest first."""
+    ids = (
+        [first_run_id(spec), *(bytes.fromhex(each.plan) for each in changes_of(spec))] if spec.follows else []
+    )
+    return [past for run in dict.fromkeys(ids) if (past := past_run(home, run))]
+
+
+def trained_plan(home: Home, run: PastRun) -> PastRun:
+    """Return ``run``, or the plan before it for as long as only that has a model here."""
+    if not run.spec.follows or has_model(home, run):
+        return run
+    sound = (past for past in reversed(earlier_plans(home, run.spec)) if not is_undone(past.id, run.spec))
+    return next((past for past in sound if has_model(home, past)), run)
 
 
 def _read_all(home: Home) -> Iterator[PastRun | UnreadableRun]:
@@ -115,6 +134,10 @@ def continued_run(home: Home, spec: RunSpec) -> PastRun | None:
     ]
     # Other runs with the same start hold those weights too.
     return min(holders, key=lambda past: past.spec.start == spec.start, default=None)
+
+
+def has_blob(home: Home, root: str) -> bool:
+    return bool(_blob_files(home, None, root))
 
 
 def _blob_files(home: Home, run: bytes | None, root: str) -> list[Path]:

@@ -1,9 +1,10 @@
 """Chooses what a picture of a run shows. It is meant to be posted, so it has no more than the model card."""
 
 from gossamer.common.errors import GossamerError
-from gossamer.common.formatting import pluralize
+from gossamer.common.formatting import percent, pluralize
 from gossamer.node.history.training_record import training_record
 from gossamer.node.home.folder import Home
+from gossamer.node.rules.plans import first_plan
 from gossamer.node.runs.lineage import training_before
 from gossamer.node.runs.past_runs import PastRun
 from gossamer.node.runs.stored_run import StoredRun
@@ -13,13 +14,16 @@ from gossamer.training.publish.loss_chart import draw_losses
 async def draw_picture(home: Home, past: PastRun) -> bytes:
     """Return a PNG file. Raises GossamerError."""
     run, spec = await StoredRun.open(home, past), past.spec
-    record = training_record(run.history, run.curve.summary(), None, await training_before(home, spec))
+    curve = run.history.plans.whole_held_out(run.curve.summary())
+    earlier = await training_before(home, first_plan(spec))
+    record = training_record(run.history, curve, None, earlier)
     if not record.members:
         raise GossamerError(f"{spec.name} has no merge to show", fix="see how far it is: gossamer status")
-    left = spec.share_left * (1 - run.step / spec.train.steps)
-    state = "finished" if run.is_finished else f"{1 - left:.0%} done"
+    state = "finished" if run.is_finished else f"{percent(*run.whole_progress)}% done"
     facts = [state] * (not spec.is_custom) + [
         pluralize(len(record.members) + record.members_left_out, "member")
     ]
+    if (result := run.result) and result.loss_before and result.loss_after and not spec.privacy:
+        facts.append(f"held-out loss from {result.loss_before:.4f} to {result.loss_after:.4f}")
     shown = record.without_measurements() if spec.privacy else record
     return draw_losses(shown, f"{spec.name}: {', '.join(facts)}")

@@ -5,10 +5,11 @@ from pathlib import Path
 
 import msgspec
 
+from gossamer.node.home import run_files
 from gossamer.training.inner.checks.rounding_cost import is_costly
 from gossamer.training.models.formats.table import BaseDtype
 
-FILE = "rounding.json"
+FILE = run_files.ROUNDING
 
 type Costs = dict[BaseDtype, float]
 

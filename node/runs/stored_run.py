@@ -15,6 +15,7 @@ from gossamer.node.curve.choice import choice_text, chosen_best
 from gossamer.node.curve.early_end import stop_reason
 from gossamer.node.curve.history import CURVE_FILE, BestMerge, Curve
 from gossamer.node.curve.outcome import OUTCOME_FILE, Outcome
+from gossamer.node.history.earlier_plans import EarlierPlans
 from gossamer.node.history.run_history import KnownMember, RunHistory, read_history
 from gossamer.node.home.disk import LocalDisk
 from gossamer.node.home.folder import Home
@@ -22,7 +23,9 @@ from gossamer.node.result.comparison import Comparison
 from gossamer.node.result.report import run_result
 from gossamer.node.result.storage import Measurements, read_measurements
 from gossamer.node.rules.following import first_round
+from gossamer.node.rules.plans import steps_before
 from gossamer.node.runs.past_runs import PastRun
+from gossamer.node.runs.plans import read_earlier_plans
 from gossamer.node.state.checkpoints import Checkpoint
 from gossamer.node.state.persistent_state import STATE_FILE, NodeState
 from gossamer.node.status import RunResult
@@ -50,6 +53,7 @@ class StoredRun(PastRun):
     @classmethod
     async def open(cls, home: Home, run: PastRun) -> StoredRun:
         stored = await cls.read(LocalDisk(home.run_folder(run.id)), run)
+        stored.history.plans = await read_earlier_plans(home, run.spec)
         if spent := Ledger(home.privacy_folder).spent(run.id):  # After a crash, the history is older.
             stored.history.members.setdefault(stored.history.own_peer, KnownMember()).epsilon = spent.epsilon
         return stored
@@ -60,6 +64,7 @@ class StoredRun(PastRun):
             MergeChain(disk, run=run.id, limits=Limits(), genesis=first_round(run.spec)),
             await read_history(disk),
         )
+        history.plans = EarlierPlans.of(run.spec)
         await chain.read()
         if chain.head_record is not None:
             history.count_merges(chain, run.spec)
@@ -140,7 +145,13 @@ class StoredRun(PastRun):
 
     @property
     def progress_text(self) -> str:
-        return "finished" if self.is_finished else f"{self.step:,} of {self.spec.train.steps:,} steps"
+        return "finished" if self.is_finished else "{:,} of {:,} steps".format(*self.whole_progress)
+
+    @property
+    def whole_progress(self) -> tuple[int, int]:
+        """The steps that are done and all steps, under all plans."""
+        before = steps_before(self.spec)
+        return before + self.step, before + self.spec.train.steps
 
     @property
     def tokens_merged(self) -> int:
@@ -152,7 +163,7 @@ class StoredRun(PastRun):
         """The losses of the chosen merge. If that is the last one of a finished run, it must be the final merge."""
         if outcome := self.outcome:
             return self.measurements.of(outcome.state, outcome.loss_before, outcome.loss_after)
-        merge, before = self.state.last_merge, self.state.loss_at_start
+        merge, before = self.state.last_merge, self.history.plans.loss_before(self.state.loss_at_start)
         if best := self.chosen_best:
             return self.measurements.of(best.report.weights_hash, before, best.report.loss_merged)
         if merge is None or (self.is_finished and self._has_merge_after(bytes.fromhex(merge.record))):

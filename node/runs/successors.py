@@ -10,23 +10,30 @@ from pathlib import Path
 from gossamer.common.private_file import create_private
 from gossamer.common.system import files
 from gossamer.gossip.blobs.manifests import FOLDER as BLOBS
+from gossamer.gossip.discovery.address_book import PATH as PEERS_FILE
 from gossamer.node.home.folder import SPEC_FILE, Home
+from gossamer.node.home.run_files import (
+    BASE_PATH,
+    BLOCKED,
+    FINISH,
+    JOINED,
+    PAUSE,
+    PRECISION,
+    ROLE,
+    ROUNDING,
+    START,
+    SWARM_KEY,
+)
 from gossamer.node.migrate.closed_specs import with_usable_fingerprints
 from gossamer.node.runs.past_runs import PastRun, copy_base_from_past_runs, past_run, past_runs
 from gossamer.node.runs.run_options import OPTIONS_FILE
 from gossamer.training.spec.defaults import for_new_run
 from gossamer.training.spec.run_spec import RunSpec, canonical_bytes, run_id
 
-CHOICES = (
-    OPTIONS_FILE,
-    "swarm.key",
-    "blocked.json",
-    "pause.json",
-    "finish.json",
-    "precision.json",
-    "base-path",
-)
+CHOICES = (OPTIONS_FILE, SWARM_KEY, BLOCKED, PAUSE, FINISH, PRECISION, ROUNDING, BASE_PATH)
 """The files with what a member has chosen for a run. None of them depends on the run's id."""
+KEPT = (*CHOICES, PEERS_FILE, START, ROLE, JOINED)
+"""What a successor keeps if it has the same members."""
 
 
 def unchanged_successor(closed: RunSpec) -> RunSpec:
@@ -62,12 +69,12 @@ def assembling(home: Home, closed: PastRun) -> Iterator[Path]:
             files.delete_tree(folder)
 
 
-def commit(home: Home, closed: PastRun, spec: RunSpec, folder: Path, kept: Iterable[str] = ()) -> None:
-    """Make ``folder`` the run of ``spec``, with the choices of ``closed`` and its ``kept`` files. Raises OSError."""
+def commit(home: Home, closed: PastRun, spec: RunSpec, folder: Path, kept: Iterable[str] = CHOICES) -> None:
+    """Make ``folder`` the run of ``spec``, with the ``kept`` files of ``closed``. Raises OSError."""
     target, source = home.run_folder(run_id(spec)), home.run_folder(closed.id)
     if (target / SPEC_FILE).exists():
         return
-    for name in (*CHOICES, *kept):
+    for name in kept:
         with contextlib.suppress(FileNotFoundError):
             create_private(folder / name, (source / name).read_bytes())
     copy_base_from_past_runs(home, spec, folder / BLOBS)

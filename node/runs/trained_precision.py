@@ -6,13 +6,14 @@ from pathlib import Path
 import msgspec
 
 from gossamer.node.downloads.files import FOLDER
+from gossamer.node.home import run_files
 from gossamer.training.models.definition.pretrained_config import PretrainedError
 from gossamer.training.models.formats.checkpoint import Checkpoint
 from gossamer.training.models.formats.table import FORMATS, BaseDtype
 from gossamer.training.models.formats.weight_format import is_stored_as
 from gossamer.training.models.loading.pretrained_weights import checkpoint_files
 
-FILE = "precision.json"
+FILE = run_files.PRECISION
 
 
 def remember_precision(run_folder: Path, device_type: str, dtype: BaseDtype) -> None:

@@ -155,6 +155,18 @@ def discard_waiting(runs_folder: Path, shared: SharedDataSpec) -> None:
 
 
 @contextmanager
+def discarded_on_error(runs_folder: Path) -> Iterator[None]:
+    """If the block fails, delete the records that it has written."""
+    before = set((runs_folder / FOLDER).glob("*/"))
+    try:
+        yield
+    except BaseException:
+        for folder in set((runs_folder / FOLDER).glob("*/")) - before:
+            shutil.rmtree(folder, ignore_errors=True)
+        raise
+
+
+@contextmanager
 def _scratch_folder(parent: Path) -> Iterator[Path]:
     try:
         for folder in (parent.parents[1], parent.parent, parent):

@@ -33,6 +33,7 @@ from gossamer.node.home.config import NodeConfig
 from gossamer.node.home.config_file import LoadedConfig
 from gossamer.node.home.folder import Home
 from gossamer.node.migrate.whole_files import find_listed
+from gossamer.node.rules.plans import first_plan
 from gossamer.node.runs.run_options import read_options
 from gossamer.node.shared_data.from_hub import HubCopy
 from gossamer.node.shared_data.listing import Listing, listing_ref
@@ -168,7 +169,12 @@ class DataSource:
         self, folder: SegmentFolder, listing: Listing, files: dict[int, SegmentedFile]
     ) -> dict[int, SegmentedFile]:
         """Link the ``files`` of which this machine has a copy, and return the others."""
-        others = [other for other in self._runs_folder.glob(f"*/{folder.path.name}") if other != folder.path]
+        names = dict.fromkeys(
+            [FOLDER, f"{FOLDER}-{self.shared.listing[:16]}"]
+        )  # Its place in a mixture may change.
+        others = [
+            each for name in names for each in self._runs_folder.glob(f"*/{name}") if each != folder.path
+        ]
         shared, hub_paths, lacking = self.shared, listing.hub_paths, {}
         for number, file in files.items():
             copies = [other / file.name for other in (waiting_folder(self._runs_folder, shared), *others)]
@@ -262,7 +268,7 @@ class DataSource:
         if listing and listing.has_whole_files:
             changed = self._changed_whole_files(listing)
         else:
-            is_named = not self._is_mixed and self.config.columns != self._settings.columns
+            is_named = self._takes_options and self.config.columns != self._settings.columns
             columns = Columns.parse(self.config.columns) if is_named else None
             changed = changed_originals(self._runs_folder, self.shared, self._named_path, columns)
         if changed:
@@ -361,7 +367,14 @@ class DataSource:
     @property
     def _named_path(self) -> Path | None:
         """The user's files if an option names them for this run."""
-        return None if self._is_mixed or self.path == self._settings.data_path else self._own_path
+        return self._own_path if self._takes_options and self.path != self._settings.data_path else None
+
+    @property
+    def _takes_options(self) -> bool:
+        """Whether --data and --columns describe this source. After a change of plan, another may be the first."""
+        return (
+            not self._is_mixed and self.shared.listing == first_plan(self.spec).shared_sources[0][0].listing
+        )
 
     @property
     def _source(self) -> Literal["text", "jsonl"]:

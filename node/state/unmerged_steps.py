@@ -17,14 +17,17 @@ class UnmergedSteps(msgspec.Struct, frozen=True):
     """What they add to the flat weights, in fp32."""
     tokens: list[int]
     """Their tokens, for each shard."""
+    branch_share: float = 0.0
+    """``change`` includes this share of a separate branch's weights. As much of the initial ones is taken away."""
 
 
 FILE = StoredFile("unmerged", UnmergedSteps, SEALED_CBOR)
+OWNER = "unmerged"
 
 
-async def read_unmerged(disk: Disk, store: BlobStore) -> tuple[Data, list[int]] | None:
-    """Return the change and its tokens, or None if they are missing or damaged."""
+async def read_unmerged(disk: Disk, store: BlobStore) -> tuple[Data, UnmergedSteps] | None:
+    """Return the change and its description, or None if they are missing or damaged."""
     with contextlib.suppress(BlobMissing):
         if steps := await FILE.load(disk):
-            return await store.view(steps.change), steps.tokens
+            return await store.view(steps.change), steps
     return None

@@ -28,12 +28,13 @@ from gossamer.gossip.merge.messages import MergeRecord, VotingStatus
 from gossamer.gossip.merge.rounds.watchdog import OVERDUE_S
 from gossamer.gossip.merge.rules.blob_sizes import MergeShape
 from gossamer.gossip.merge.rules.record import MergeRound, repairs_of, rollback_height_of
+from gossamer.gossip.messages import BlobRef
 from gossamer.node.base.base import files_ref, start_ref
 from gossamer.node.curve.choice import undone_heights
 from gossamer.node.curve.storage import best_of
 from gossamer.node.estimates.daily_costs import DailyCosts
 from gossamer.node.mode import Mode
-from gossamer.node.model.initial import read_start
+from gossamer.node.model.initial import read_initial, read_start
 from gossamer.node.model.kept_branches import branch_weights
 from gossamer.node.model.unmerged import far_behind
 from gossamer.node.model.weights import Provenance, Weights, WeightsKind
@@ -152,6 +153,8 @@ class WeightsMode:
         self._contact = node.contact
         self.trainer_problem = ""
         """Set while the trainer's process is being restarted."""
+        self._has_earlier_steps = False
+        """True once this process has added the steps from before a change of plan."""
         self._merges_settled = 0
         self._rollback_height = 0
         """That of the last adopted merge."""
@@ -211,9 +214,10 @@ class WeightsMode:
     async def _checkpoint_saved(self, based_on: bytes) -> None:
         await self.merge_host.checkpoint_saved()
         await self.merges.remember(based_on)
-        if self.node.spec.follows and self.checkpointer.resumed is None:
+        if self._has_earlier_steps:
             with contextlib.suppress(OSError):
                 await self.node.runtime.disk.delete(unmerged_steps.FILE.path)
+                self.node.store.unpin(unmerged_steps.OWNER)
 
     async def _free_space(self) -> bool:
         return bool(await self.node.store.evict()) or await self.defense.free_space()
@@ -450,6 +454,8 @@ class WeightsMode:
         for ref in (files_ref(self.node.spec), start_ref(self.node.spec, self.trainer.layout.total)):
             if ref is not None:
                 self.node.store.pin(ref, "base")  # Newcomers fetch it.
+        if self.node.spec.follows and (steps := await unmerged_steps.FILE.load(self.node.runtime.disk)):
+            self.node.store.pin(steps.change, unmerged_steps.OWNER)
         await self.merger.load()
         await self.defense.restore()
         await self.recorder.restore()
@@ -471,22 +477,35 @@ class WeightsMode:
 
     async def _resume_account(self) -> None:
         host, resumed = self.merge_host, self.checkpointer.resumed
-        settled = await self._add_earlier_steps() if resumed is None else None
-        account = resumed.account_or_base(host.genesis) if resumed else Account(host.genesis, settled=settled)
+        account = resumed.account_or_base(host.genesis) if resumed else Account(host.genesis)
         may_have_contributed = self.node.options.trains and self.merger.member.may_have_contributed
         host.live.resume(account, open_round=self.merger.head if may_have_contributed else None)
+        if resumed is None:
+            await self.add_earlier_steps()
         await host.live.fill_slots()
-        if settled:
-            await self.checkpointer.take()
 
-    async def _add_earlier_steps(self) -> list[int] | None:
-        """Add the steps from before a change of plan to the initial weights, and return ``Account.settled``."""
-        if not self.node.spec.follows or self.trainer.is_released:
-            return None
-        if (steps := await unmerged_steps.read_unmerged(self.node.runtime.disk, self.node.store)) is None:
-            return None
-        await self.trainer.between_steps(partial(self.trainer.add, None, tensor_in(steps[0], torch.float32)))
-        return [-tokens for tokens in steps[1]]
+    @property
+    def _start_ref(self) -> BlobRef:
+        size = self.trainer.size.scale.up(4 * self.trainer.layout.total)
+        return BlobRef(root=bytes.fromhex(self.node.spec.start or ""), size=size)
+
+    async def add_earlier_steps(self) -> None:
+        """Add the steps from before a change of plan to weights that have no checkpoint. A pause defers that."""
+        if not self.node.spec.follows or self.trainer.is_released or self._has_earlier_steps:
+            return
+        if (stored := await unmerged_steps.read_unmerged(self.node.runtime.disk, self.node.store)) is None:
+            return
+        change, steps = tensor_in(stored[0], torch.float32), stored[1]
+        if steps.branch_share:
+            try:
+                start = await read_initial(self.node.store, self._start_ref)
+            except GossamerError as error:
+                log.warning("the steps from before the change of plan are lost", why=error.what)
+                return
+            change = torch.sub(change, tensor_in(start, torch.float32), alpha=steps.branch_share)
+        await self.merge_host.live.bring(change, steps.tokens)
+        self._has_earlier_steps = True
+        await self.checkpointer.take()
 
     def start(self, nursery: trio.Nursery) -> None:
         self._tasks = nursery

@@ -25,6 +25,7 @@ from gossamer.gossip.merge.history.chain import MergeChain
 from gossamer.gossip.merge.history.rivals import Rivals
 from gossamer.gossip.merge.rules.credibility import known_members
 from gossamer.gossip.stored_file import JSON, StoredFile
+from gossamer.node.home import run_files
 from gossamer.node.mode import Mode
 from gossamer.node.node import Node
 from gossamer.node.weights.pacing.schedule import NodeSchedule
@@ -51,7 +52,7 @@ class Role(msgspec.Struct, frozen=True):
     """When this node was last running without being stale, on the wall clock."""
 
 
-FILE = StoredFile("volunteer.json", Role, JSON)
+FILE = StoredFile(run_files.ROLE, Role, JSON)
 
 
 class Volunteering:
@@ -95,7 +96,8 @@ class Volunteering:
 
     @property
     def is_stale(self) -> bool:
-        away_s = FOUNDER_AWAY_S if self._is_founder else AWAY_S
+        is_moving = self._node.spec.follows and self._chain.head_record is None  # So are all others.
+        away_s = FOUNDER_AWAY_S if self._is_founder and not is_moving else AWAY_S
         was_away = self._current_s is None or self._node.runtime.wall_time_s() > self._current_s + away_s
         return self._applies and was_away and (not self._is_founder or self._contact.book.has_met_any())
 

@@ -25,7 +25,7 @@ from gossamer.node.model.layouts import read_layout
 from gossamer.node.model.stored_weights import open_store, stored_weights
 from gossamer.node.planning.remaining_run import rest_of
 from gossamer.node.rules.following import following, no_decisions
-from gossamer.node.runs.past_runs import past_run
+from gossamer.node.runs.past_runs import last_stored_run, past_run
 from gossamer.node.runs.run_options import read_options
 from gossamer.node.runs.stored_run import StoredRun
 from gossamer.node.runs.unfinished import INHERITED_FILE
@@ -80,7 +80,9 @@ def test_member_keeps_its_options_optimizer_and_blocks_and_needs_no_weights(home
     assert read_options(home, run_id(spec)).settings == read_options(home, first).settings
     disk = LocalDisk(folder := home.run_folder(run_id(spec)))
     assert (folder / INHERITED_FILE).exists()
-    assert find_run(home, spec.name).id == run_id(spec)
+    home.remember_run(run_id(spec))
+    assert find_run(home, spec.name).id == last_stored_run(home).id == first, "only that plan has a model yet"
+    assert main(["export", "--home=home", "--out=tuned"]) == ExitCode.OK
     assert trio.run(load_decisions, disk, no_decisions(spec)).blocked
     assert trio.run(open_store, disk).holds(start_ref(spec, trio.run(read_layout, disk, spec).total))
 

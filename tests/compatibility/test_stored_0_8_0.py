@@ -5,11 +5,16 @@
 * ``change-c`` was stopped before the change, and has steps that no merge includes.
 """
 
+import re
 from pathlib import Path
 
 import pytest
+import trio
 from safetensors.torch import load_file
 
+from gossamer.node.home.folder import Home
+from gossamer.node.runs.past_runs import past_runs
+from gossamer.node.runs.stored_run import StoredRun
 from tests.compatibility.stored_homes import ANY_PORT, digest_of, node, off_hours, status_when
 from tests.compatibility.stored_homes import unpack as unpack
 from tests.compatibility.stored_trainers import assert_trains_on
@@ -50,3 +55,27 @@ def test_the_notice_is_still_shown(unpack, ask):
     with node(*ANY_PORT, *off_hours()) as process:
         status = status_when(ask, process, lambda now: now["phase"] == "paused")
     assert (status["run_id"][:16], status["notice"]["text"]) == (SECOND, "We have added more prose.")
+    [change] = status["changes"]
+    assert re.fullmatch(r"adds .*more prose.*", change["what"])
+    assert status["steps_total"] == change["step"] + 400
+    assert sum(member["share"] > 0 for member in status["contributions"]["members"]) == 3
+    assert status["earlier_steps"] > 0
+
+
+def test_a_home_shows_its_plans_as_one_run(unpack, ask):
+    unpack(RELEASE, "change-a")
+    [run] = ask("runs")["runs"]
+    assert (run["run_id"][:16], run["steps_total"] > 400, run["step"] > 11) == (SECOND, True, True)
+    exported(ask, "merged")
+    card = Path("merged/README.md").read_text()
+    assert re.findall(r"Source of that data \| (.*) \|", card) == ["first prose", "more prose"]
+    assert "## Changes of plan" in card
+    assert "Earlier runs" not in card
+
+    home = Home.at(Path("home"))
+    plans = sorted(past_runs(home), key=lambda each: bool(each.spec.follows))
+    first, second = (trio.run(StoredRun.open, home, past) for past in plans)
+    whole = second.history.plans.whole_held_out(second.curve.summary()).points
+    assert whole[: len(first.curve.points)] == first.curve.points
+    assert len(whole) > len(first.curve.points)
+    assert [point.step for point in whole] == sorted(point.step for point in whole)

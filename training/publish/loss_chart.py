@@ -27,9 +27,13 @@ def draw_losses(record: TrainingRecord, title: str = "") -> bytes:
     charts = rows[0].subplots(1, len(panels), sharex=True, squeeze=False)[0] if panels else ()
     for draw, axes in zip(panels, charts, strict=True):
         draw(axes, record)
-        axes.set(xlabel="step", ylabel="loss per token")
+        axes.set(
+            xlabel="step" + " (dotted: changes of plan)" * bool(record.change_marks), ylabel="loss per token"
+        )
         axes.xaxis.set_major_locator(MaxNLocator(8, steps=[1, 2, 5, 10], integer=True))
         axes.grid(alpha=0.3)
+        for step in record.change_marks:
+            axes.axvline(step, color="grey", linestyle=":")
     if title:
         figure.suptitle(_drawable(title), fontsize="x-large", parse_math=False)
         _draw_shares(rows[-1].subplots(), record)

@@ -72,6 +72,11 @@ class TrainingRecord:
     """The merges that ``members`` covers."""
     tokens: int = 0
     """The tokens that the contributors report having trained on, as far as the exported weights hold them."""
+    earlier_plans: int = 0
+    """The same under the plans before the last change. ``tokens`` and the numbers of merges cover only the last."""
+    changes: Sequence[str] = ()
+    change_marks: Sequence[int] = ()
+    """The places of the changes in the curves."""
     rollbacks: Sequence[tuple[int, int]] = ()
     """The merges that were rollbacks, each with the merge to which it returned."""
     earlier: EarlierSpec | None = None
@@ -99,6 +104,8 @@ class TrainingRecord:
             merges=self.merges,
             merges_counted=self.merges_counted,
             tokens=self.tokens,
+            earlier_plans=self.earlier_plans,
+            changes=self.changes,
             rollbacks=self.rollbacks,
             earlier=self.earlier,
             finished_without=self.finished_without,
@@ -130,6 +137,8 @@ class ModelCard:
     shared: SharedDataSpec | None = None
     """Set if all members trained on the same data, which ``data`` then describes."""
     about: CardSpec = NO_CARD
+    sources: Sequence[tuple[str, EarlierSource]] = ()
+    """The parts of the shared data that differ in their origin or their license."""
     epsilon_max: float | None = None
     """Set for a run with differential privacy, whose counts are of records."""
     private_runs: Sequence[PrivateRun] = ()
@@ -193,6 +202,7 @@ def write_card(
         for part in (
             *notes,
             *_privacy_section(card),
+            *_changes_section(card.record),
             *_earlier_section(card.record.earlier, card.unit),
             *(() if gguf else _loss_section(card.record, has_result=card.loss_after is not None)),
             *_members_section(card),
@@ -306,7 +316,6 @@ def _facts(card: ModelCard, model: HuggingFaceSpec, base: BaseModel) -> Iterator
         if rows := model.lora.row_ids:
             yield "Trained embeddings", f"{len(rows):,} frequent tokens"
     yield "Run", f"{_escaped(card.run)}, {_escaped(card.run_id)}"
-    yield "Data of all members" if card.shared else "Data of the exporting member", _escaped(card.data)
     yield from _data_facts(card)
     yield from _training_facts(card)
     for name, bits in (("before", card.bits_before), ("after", card.bits_after)):
@@ -316,7 +325,9 @@ def _facts(card: ModelCard, model: HuggingFaceSpec, base: BaseModel) -> Iterator
         if loss is not None:
             yield f"Held-out loss {name}", f"{loss:.4f} per token"
     if card.merge is not None:
-        yield "Exported merge", f"{card.merge:,} of {max(card.merge, card.record.merges):,}"
+        merge = f"{card.merge:,} of {max(card.merge, card.record.merges):,}"
+        since = " since the last change" * bool(card.record.changes)
+        yield "Exported merge", f"{merge}{since}" if card.merge else "the best one before the last change"
     if (best := card.record.best) is not None:
         which = "the exported one" if best.merge == card.merge else "not the exported model"
         yield "Best merge", f"{best.merge:,}, at step {best.step:,} ({which})"
@@ -324,15 +335,18 @@ def _facts(card: ModelCard, model: HuggingFaceSpec, base: BaseModel) -> Iterator
 
 def _data_facts(card: ModelCard) -> Iterator[tuple[str, str]]:
     """If only earlier data has a source or a license, the card says so, lest a reader take them for all of it."""
-    own, earlier = EarlierSource(card.about.data_source, card.about.data_license), card.record.earlier
-    others = [each for each in (earlier and earlier.sources) or () if each != own]
-    for name, text in (("Source", own.source), ("License", own.license)):
-        if text or others:
-            yield f"{name} of that data", _escaped(text or UNSTATED)
+    stated = EarlierSource(card.about.data_source, card.about.data_license)
+    sources, earlier = card.sources or [(card.data, stated)], card.record.earlier
+    others = [each for each in (earlier and earlier.sources) or () if each not in dict(sources).values()]
+    for data, own in sources:
+        yield "Data of all members" if card.shared else "Data of the exporting member", _escaped(data)
+        for name, text in (("Source", own.source), ("License", own.license)):
+            if text or others or len(sources) > 1:
+                yield f"{name} of that data", _escaped(text or UNSTATED)
     if card.shared and card.shared.revision:
         yield "Revision of that data", card.shared.revision
     if (epochs := card.record.epochs) is not None:
-        yield "Amount of that data read", epochs_text(epochs)
+        yield f"Amount of {'the first' if len(card.sources) > 1 else 'that'} data read", epochs_text(epochs)
     for each in others:
         yield (
             "Earlier data",
@@ -341,8 +355,8 @@ def _data_facts(card: ModelCard) -> Iterator[tuple[str, str]]:
 
 
 def _training_facts(card: ModelCard) -> Iterator[tuple[str, str]]:
-    earlier = card.record.earlier
-    yield f"Training {card.unit} of all members", f"{_tokens_of(card) + (earlier.tokens if earlier else 0):,}"
+    earlier, tokens = card.record.earlier, card.record.earlier_plans + _tokens_of(card)
+    yield f"Training {card.unit} of all members", f"{tokens + (earlier.tokens if earlier else 0):,}"
     if earlier:
         is_counted = earlier.tokens or not earlier.runs
         yield "Of those, in earlier runs", f"{earlier.tokens:,}" if is_counted else "not counted"
@@ -399,6 +413,12 @@ def _private_runs(runs: Sequence[PrivateRun]) -> Iterator[str]:
     yield _table(("Run", "ε at most"), rows)
 
 
+def _changes_section(record: TrainingRecord) -> Iterator[str]:
+    if record.changes:
+        yield "## Changes of plan"
+        yield "\n".join(f"* {_escaped(text[0].upper() + text[1:])}." for text in record.changes)
+
+
 def _earlier_section(earlier: EarlierSpec | None, unit: str) -> Iterator[str]:
     if earlier and earlier.runs:
         yield "## Earlier runs"
@@ -453,7 +473,9 @@ def _points_to_list(record: TrainingRecord) -> list[HeldOutPoint]:
     """Return evenly spaced points, including the first, the last and the best."""
     last, gaps = len(record.held_out) - 1, CURVE_ROWS_MAX - 2
     points = {record.held_out[round(row * last / gaps)] for row in range(gaps + 1)}
-    return sorted(points if record.best is None else {*points, record.best}, key=lambda point: point.merge)
+    return sorted(
+        points if record.best is None else {*points, record.best}, key=lambda point: (point.step, point.merge)
+    )
 
 
 def _members_section(card: ModelCard) -> Iterator[str]:

@@ -291,9 +291,16 @@ class RunSpec(Section, frozen=True, dict=True):
 
     @property
     def starts_after_base(self) -> bool:
-        """True if the initial weights are an earlier run's result, and the model's own files are the base of both."""
+        """True if the initial weights are the result of an earlier run or plan, with the model's own as their base."""
         is_first = self.lora and self.lora.from_adapter and not self.earlier
-        return isinstance(self.model, HuggingFaceSpec) and bool(self.start) and not is_first
+        return bool(self.follows) or (
+            isinstance(self.model, HuggingFaceSpec) and bool(self.start) and not is_first
+        )
+
+    @property
+    def measures_start(self) -> bool:
+        """True if a result compares with the initial weights as well as with the base. A change is no new start."""
+        return self.starts_after_base and not self.follows
 
     @property
     def earlier_sources(self) -> list[int]:

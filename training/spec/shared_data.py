@@ -6,6 +6,7 @@ from typing import Annotated, Literal
 
 from msgspec import UNSET, Meta, UnsetType
 
+from gossamer.training.spec.card import LICENSE_CHARS_MAX, SOURCE_CHARS_MAX
 from gossamer.training.spec.models import Section
 
 SHARED_BYTES_MAX = 4 << 40
@@ -15,6 +16,8 @@ LISTING_BYTES_MAX = 8 << 20
 SOURCES_MAX, LABEL_CHARACTERS_MAX = 8, 64
 EARLIER_TEXT = "earlier text"
 """The label of the source that holds what a continued run's predecessors have taught."""
+ADDED_TEXT = "added text"
+"""The beginning of the label of a source that a change of plan has added."""
 FIRST_SHARE_MIN = 0.001
 
 _Word = Annotated[str, Meta(pattern=r"^[A-Za-z0-9_][A-Za-z0-9_.+=, -]*\Z", max_length=128)]
@@ -71,6 +74,10 @@ class SharedDataSpec(Section, frozen=True, kw_only=True):
     """Learn a prompt and its completion as one text. It replaces each member's setting of that name."""
     label: Annotated[str, Meta(min_length=1, max_length=LABEL_CHARACTERS_MAX)] | UnsetType = UNSET
     """What the result calls this source of a mixture. You may edit it."""
+    data_source: Annotated[str, Meta(max_length=SOURCE_CHARS_MAX)] | UnsetType = UNSET
+    """Where this source comes from. If omitted, `card.data_source` holds."""
+    data_license: Annotated[str, Meta(max_length=LICENSE_CHARS_MAX)] | UnsetType = UNSET
+    """Its license. If omitted, `card.data_license` holds."""
 
     @property
     def epochs_max(self) -> float | None:

@@ -62,7 +62,8 @@ def describe_contact(contact: Contact, name: str) -> NodeStatus:
         ],
         blocked={str(peer): reason for peer, reason in contact.reputation.block_list.items()},
         stewards=status_of(contact.stewardship),
-        changed_at=1 - contact.spec.share_left if contact.spec.follows else None,
+        is_changing=contact.is_following,
+        first_run_id=contact.first_run_id.hex(),
         notice=notice_of(contact.stewardship),
         refusals=contact.refusals(),
     )

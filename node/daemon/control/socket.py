@@ -116,11 +116,15 @@ class PostNotice(Params, frozen=True):
 
 
 class Change(Params, frozen=True):
-    """``change`` -> {run, steps}: move the swarm to the canonical ``spec``, which follows step ``done`` of ``run``."""
+    """``change`` -> {run, steps}: move the swarm to the canonical ``spec``, which follows step ``done`` of ``run``.
+
+    With ``undo``, return to the weights and the plan from before the last change instead.
+    """
 
     run: bytes
-    spec: bytes
-    done: Annotated[int, Meta(ge=0)]
+    spec: bytes = b""
+    done: Annotated[int, Meta(ge=0)] = 0
+    undo: bool = False
 
 
 class Rollback(Params, frozen=True):

@@ -67,7 +67,7 @@ class DashboardEvent(msgspec.Struct, frozen=True, kw_only=True):
     everything: bool
     """True if ``curves`` holds the whole curves, False if it holds only their new points."""
     instance: str
-    """It changes when the server restarts."""
+    """It changes with the token."""
     at_s: float
     scene: Scene
     curves: dict[str, Points]
@@ -76,8 +76,10 @@ class DashboardEvent(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Dashboard:
-    def __init__(self, source: DashboardSource, adapt_commands: Callable[[str], str] = str) -> None:
-        self.instance = secrets.token_hex(4)
+    def __init__(
+        self, source: DashboardSource, adapt_commands: Callable[[str], str] = str, instance: str = ""
+    ) -> None:
+        self.instance = instance or secrets.token_hex(4)
         self._adapt_commands = adapt_commands
         self._source = source
         self._began_s = trio.current_time()
@@ -148,7 +150,7 @@ class Dashboard:
             status = node.status
             if status is not None and status.last_merge is not None and node.up and not node.alone:
                 self._merges.add(
-                    status.last_merge.height, min(status.step, status.steps_total or status.step)
+                    status.last_merge.height, min(status.chart_step, status.steps_total or status.step)
                 )
 
     def _message(self, curves: dict[str, Points], *, everything: bool) -> bytes:

@@ -86,7 +86,7 @@ class LocalNodeSource:
                 status.display_name or status.name,
                 phase_text(status),
                 status,
-                curves=None if history is None else history.curves,
+                curves=None if history is None else history.whole_curves,
                 actions=actions,
                 export=export,
                 examples=len(await read_examples(self._disk)) if status.result else 0,

@@ -118,7 +118,10 @@ class Scene(msgspec.Struct, frozen=True, kw_only=True):
     """Those that the page suggests by itself, as they are typed for this home."""
     run: str = ""
     run_id: str = ""
-    """The page starts afresh when it changes."""
+    """The page starts afresh when it changes. A change of plan keeps it."""
+    is_changing: bool = False
+    """True while the node leaves a plan."""
+    change_marks: Sequence[int] = ()
     doing: str = ""
     progress: str = ""
     remaining: str = ""
@@ -183,7 +186,9 @@ def scene_of(nodes: Sequence[MonitoredNode], adapt_commands: Callable[[str], str
         held_out=next((status.curve for status in swarm if status.curve is not None), None),
         remaining="" if slowest is None else remaining_text(slowest),
         run=first.run_name,
-        run_id=(swarm or statuses)[0].run_id,
+        run_id=(swarm or statuses)[0].first_run_id or (swarm or statuses)[0].run_id,
+        is_changing=first.is_changing,
+        change_marks=first.change_marks,
         is_finished=first.phase == "finished",
         is_paused=first.pause is not None,
         next_point=next_point_text(first),
@@ -306,7 +311,7 @@ def _dot(node: MonitoredNode) -> Dot:
         name=node.name,
         state=node.state,
         health="up" if node.up else "gone",
-        step=status.step,
+        step=status.earlier_steps + status.step,
         loss=status.loss,
         watched=True,
         alone=node.alone,

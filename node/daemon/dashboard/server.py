@@ -5,7 +5,7 @@ socket, which keeps out other local users and other web sites. As a second defen
 checks ``Host`` (DNS rebinding) and ``Origin`` (cross-site scripts).
 
 The key outlives the process and is part of every link to the page, so the controls, the chat and the held-out examples
-need more: a POST with a token that is new at every start, over a connection of the node's own user.
+need more: a POST with a token that is new in every process, over a connection of the node's own user.
 """
 
 import secrets
@@ -60,13 +60,14 @@ async def serve_dashboard(
     *,
     port: int,
     key: str,
+    token: str = "",
     actions: Actions = MappingProxyType({}),
     adapt_commands: Callable[[str], str] = str,
     task_status: Any = trio.TASK_STATUS_IGNORED,
 ) -> None:
     """Serve the dashboard until cancelled, and pass its URL to ``task_status.started``.
 
-    With ``actions``, the URL's fragment holds the token for them.
+    With ``actions``, the URL's fragment holds the ``token`` for them, by default a new one.
     If ``port`` is in use, another is chosen, and the same one for the same ``key``, so that open pages find it again.
     If listening fails, the URL is empty and the node keeps running.
     """
@@ -77,12 +78,18 @@ async def serve_dashboard(
         task_status.started("")
         return
     async with listener, trio.open_nursery() as nursery:
-        dashboard = Dashboard(source, adapt_commands)
+        token = token or new_token()
+        dashboard = Dashboard(source, adapt_commands, token.partition("-")[0])
         nursery.start_soon(dashboard.run)
-        site = Site(key, dashboard, actions, adapt_commands)
+        site = Site(key, token, dashboard, actions, adapt_commands)
         nursery.start_soon(partial(serve_http, listener, site.answer, served="dashboard"))
         fragment = f"#token={site.token}" if actions else ""
         task_status.started(f"http://{HOST}:{listener.socket.getsockname()[1]}/{key}/{fragment}")
+
+
+def new_token() -> str:
+    """A page checks by its beginning whether it is still valid."""
+    return f"{secrets.token_hex(4)}-{secrets.token_hex(16)}"
 
 
 async def _listen(ports: list[int]) -> trio.SocketListener | None:
@@ -98,10 +105,14 @@ async def _listen(ports: list[int]) -> trio.SocketListener | None:
 
 class Site:
     def __init__(
-        self, key: str, dashboard: Dashboard, actions: Actions, adapt_commands: Callable[[str], str]
+        self,
+        key: str,
+        token: str,
+        dashboard: Dashboard,
+        actions: Actions,
+        adapt_commands: Callable[[str], str],
     ) -> None:
-        self.token = f"{dashboard.instance}-{secrets.token_hex(16)}"
-        """A page checks by its beginning whether it is still valid."""
+        self.token = token
         self._adapt_commands = adapt_commands
         self._actions = {name.encode(): action for name, action in actions.items()}
         self._key = key.encode()

@@ -19,7 +19,6 @@ from gossamer.node.daemon.dashboard.server import Actions, serve_dashboard
 from gossamer.node.daemon.dashboard.side_by_side import SideBySide
 from gossamer.node.daemon.monitoring.progress_log import export_command
 from gossamer.node.downloads.files import FOLDER
-from gossamer.node.history.run_history import KnownMember
 from gossamer.node.home.config import NodeConfig
 from gossamer.node.home.disk import LocalDisk
 from gossamer.node.home.folder import Home
@@ -37,6 +36,7 @@ from gossamer.node.status import EMPTY_STATUS, NodeStatus
 from gossamer.training.models.tuning.learned_template import chats_after
 from gossamer.training.privacy.ledger import Ledger
 from gossamer.training.spec.models import HuggingFaceSpec, describe_model
+from gossamer.training.spec.run_spec import first_run_id
 
 NODE_POLL_S = 1.0
 FIRST_PAGE_S, FORWARD_S = 15.0, 4.0
@@ -113,19 +113,20 @@ async def read_stored_node(home: Home, run: PastRun) -> MonitoredNode:
         steps_total=0 if spec.is_custom else spec.train.steps,
         unit="record" if spec.privacy else spec.model.unit,
         curve=(await read_curve(stored.disk)).summary(),
-        contributions=history.contributions(),
+        first_run_id=first_run_id(spec).hex(),
         stop_reason=stored.stop_reason,
         result=stored.result,
         interim=None if stored.result else interim_result(spec, stored.measurements, history),
     )
+    status = history.whole(status)
     export = export_command(spec, has_merge=bool(status.contributions or spec.one_byte))
     if spec.probes_weights:
         export = f"gossamer run    {export}"  # Only a running node can rebuild these weights.
     return MonitoredNode(
-        history.members.get(history.own_peer, KnownMember()).name or "this node",
+        history.name_of(history.own_peer) or "this node",
         phase,
         status,
-        curves=history.curves,
+        curves=history.whole_curves,
         actions=[] if spec.probes_weights else chat_actions(spec, chats=await _chats(home, run)),
         export=export,
         examples=len(await read_examples(stored.disk)),

@@ -17,7 +17,7 @@ from gossamer.node.daemon.monitoring.tensorboard import EventFile, Scalar
 from gossamer.node.history.run_history import HISTORY_FILE, RunHistory
 from gossamer.node.home.disk import LocalDisk
 from gossamer.node.status import NodeStatus
-from gossamer.training.spec.run_spec import RunSpec
+from gossamer.training.spec.run_spec import RunSpec, first_run_id
 
 TENSORBOARD_FOLDER = "tensorboard"
 SAMPLE_S = 1.0
@@ -45,14 +45,15 @@ class HistoryRecorder:
         self._spec = spec
         self._chain = chain
         self._disk = LocalDisk(folder)
-        self._tensorboard_dir = folder.absolute() / TENSORBOARD_FOLDER
+        first = folder.with_name(first_run_id(spec).hex()[: len(folder.name)]) if spec.follows else folder
+        self._tensorboard_dir = first.absolute() / TENSORBOARD_FOLDER
         self._events = EventFile(self._tensorboard_dir)
         self._wall_time_s = wall_time_s
         self._saved = HISTORY_FILE.envelope.encode(history)
         self._failing: set[str] = set()
 
     def annotate(self, status: NodeStatus) -> NodeStatus:
-        """Bring the history up to ``status``, and return the status with the contributions added."""
+        """Bring the history up to ``status``, and return the status as that of the whole run."""
         history = self.history
         if status.phase != "starting":  # Until then, the checkpoint and the chain may be partly loaded.
             if self._chain is not None:
@@ -60,18 +61,9 @@ class HistoryRecorder:
             history.observe(status)
             if status.reading and history.epochs:
                 status = replace(status, reading=replace(status.reading, epochs=history.epochs))
-        contributions, peers = history.contributions(), status.peers
-        if contributions is not None:
-            counted = [history.contribution_of(peer.peer) for peer in peers]
-            peers = [
-                replace(peer, merges_contributed=member.merges, merge_share=member.share)
-                for peer, member in zip(peers, counted, strict=True)
-            ]
+        status = replace(status, run_step=None if status.run_step is None else history.progress)
         return replace(
-            status,
-            contributions=contributions,
-            peers=peers,
-            run_step=None if status.run_step is None else history.progress,
+            history.whole(status),
             problem=history.with_names(status.problem),
             problems=[*map(history.with_names, status.problems)],
             tensorboard_dir=str(self._tensorboard_dir),
@@ -119,16 +111,17 @@ class HistoryRecorder:
 
 
 def _scalars(status: NodeStatus) -> Iterator[Scalar]:
+    step = status.chart_step
     if status.loss is not None:
-        yield Scalar("loss/training", status.step, status.loss)
+        yield Scalar("loss/training", step, status.loss)
     if status.learning_rate is not None:
-        yield Scalar("optimizer/learning_rate", status.step, status.learning_rate)
+        yield Scalar("optimizer/learning_rate", step, status.learning_rate)
     if status.gradient_norm is not None:
-        yield Scalar("optimizer/gradient_norm", status.step, status.gradient_norm)
+        yield Scalar("optimizer/gradient_norm", step, status.gradient_norm)
     if status.tokens_per_s:
-        yield Scalar(f"speed/{status.unit}s_per_second", status.step, status.tokens_per_s)
+        yield Scalar(f"speed/{status.unit}s_per_second", step, status.tokens_per_s)
     for name, value in status.logged.items() if status.phase == "training" else ():
         if value is not None:
-            yield Scalar(f"logged/{name}", status.step, value)
+            yield Scalar(f"logged/{name}", step, value)
     for point in status.curve.points if status.curve is not None else ():
         yield Scalar("loss/held_out", point.step, point.loss)

@@ -4,38 +4,34 @@ The text becomes a mixture of two sources: what is new, and what the earlier run
 held-out passages as its validation data. Both are in the run's files, so a newcomer needs nothing of the earlier run.
 """
 
-import math
 import tempfile
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import ExitStack
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any, BinaryIO
 
 import structlog
-from msgspec import UNSET, structs
+from msgspec import structs
 
-from gossamer.common.errors import UsageError
-from gossamer.common.formatting import format_bytes
 from gossamer.node.planning.data_files import DataSummary, inspect_location
-from gossamer.node.planning.length import with_warmup_for
 from gossamer.node.planning.shared_data import DataToShare, with_shared_data
-from gossamer.node.planning.teaching.earlier_text import EarlierText
-from gossamer.node.shared_data.location import mixed_location
-from gossamer.node.shared_data.provenance import Originals, Provenance
+from gossamer.node.planning.teaching.earlier_text import EarlierText, Kind
+from gossamer.node.shared_data.provenance import Provenance
 from gossamer.node.shared_data.records import discard_waiting, waiting_folder
 from gossamer.training.data.documents import Document, Text, document_bytes
 from gossamer.training.data.held_out_pin import held_out_passages
 from gossamer.training.data.loading.location import DataLocation, MixedSource
 from gossamer.training.data.loading.user_data import UserData
 from gossamer.training.data.prepared.lines import RECORDS, TEXTS, line_of, lines_in_parts
-from gossamer.training.data.read_report import ReadProgress, ReadReport, printable_name
+from gossamer.training.data.read_report import ReadProgress, ReadReport
 from gossamer.training.data.shards.documents import Source
 from gossamer.training.models.pretrained import Pretrained
-from gossamer.training.spec.run_spec import RunSpec, spec_from_bytes
+from gossamer.training.spec.run_spec import RunSpec
 from gossamer.training.spec.sections import JsonlDataSpec
 from gossamer.training.spec.shared_data import (
+    ADDED_TEXT,
     EARLIER_TEXT,
     SOURCES_MAX,
     MixedSourceSpec,
@@ -46,15 +42,13 @@ from gossamer.training.tokens.run_rules import with_run_rules
 
 NEW, EARLIER = "new text", EARLIER_TEXT
 """The labels of the two sources."""
-ADDED = "added text"
-"""The beginning of the label of a source that a change of plan has added."""
 EARLIER_SHARE_MAX = 0.1
 """The earlier text has this share of the tokens, or its share of the bytes if that is less."""
 NEW_BYTES_MIN = 4096
 """Less is too little to hold any out, and is read together with the earlier text."""
-ADDED_FACTOR_MAX, SHARE_MAX = 10.0, 0.99
-"""Data that is added to a running run lengthens it by at most this many times its first length, and has this share."""
 COMPARING = "comparing the text with the earlier run's"
+
+Divide = Callable[[Document], Iterator[tuple[Kind, Document]]]
 
 log = structlog.get_logger()
 
@@ -88,19 +82,17 @@ def with_new_text_first(
     assert spec.shared_data is not None
     log.info(COMPARING, activity=True)
     whole, source = spec.shared_data, _source_of(spec)
-    earlier = _earlier_text(past, stored)
-    with tempfile.TemporaryDirectory(
-        dir=runs_folder, prefix=".divided-", ignore_cleanup_errors=True
-    ) as scratch:
+    earlier = earlier_text(past, stored)
+    with scratch_folder(runs_folder) as scratch:
         records = UserData(source, DataLocation(waiting_folder(runs_folder, whole)), ReadReport())
-        sizes = _write_parts(records, earlier, Path(scratch))
+        sizes = write_parts(records, earlier.divide, Path(scratch))
         if not (sizes["earlier"] or sizes["held out"] or sizes["withheld"]):
             return None
         is_mixed = sizes["new"] >= NEW_BYTES_MIN and sizes["earlier"] > 0
         folders = [Path(scratch, NEW), Path(scratch, EARLIER)]
         if not is_mixed:
             _join(folders[0], into=folders[1])
-        parts = [_pinned(each, spec, pretrained, runs_folder) for each in folders[not is_mixed :]]
+        parts = [pinned(each, spec, pretrained, runs_folder) for each in folders[not is_mixed :]]
     _pass_on_provenance(whole, [section for section, _ in parts], runs_folder)
     spec = with_shared_data(spec, parts[0][0])
     location = DataLocation(waiting_folder(runs_folder, parts[0][0]), may_shard=True)
@@ -115,86 +107,31 @@ def with_new_text_first(
     return DividedText(spec, location, parts[0][1], facts)
 
 
-def with_added_source(
-    spec: RunSpec,
-    past: RunSpec,
-    stored: DataLocation,
-    given: DataLocation,
-    pretrained: Pretrained,
-    runs_folder: Path,
-) -> tuple[RunSpec, DataLocation]:
-    """Add what is new in the data ``given`` to ``spec``, the rest of the run ``past``. Raises GossamerError.
-
-    The other sources keep their files and their remaining tokens. The new one gets as many epochs as the whole plan
-    gives the first, in steps that are added.
-    """
-    first = spec.shared_data
-    assert first is not None
-    if len(spec.shared_sources) == SOURCES_MAX:
-        raise UsageError(
-            f"a run has at most {SOURCES_MAX} sources. Add the rest after its end: gossamer train continue"
-        )
-    records = UserData(
-        source := inspect_location(given).source,
-        with_run_rules(given, with_shared_data(past, None)),
-        ReadReport(),
-    )
-    with tempfile.TemporaryDirectory(
-        dir=runs_folder, prefix=".divided-", ignore_cleanup_errors=True
-    ) as scratch:
-        if (
-            new_bytes := _write_parts(records, _earlier_text(past, stored, all_sources=True), Path(scratch))[
-                "new"
-            ]
-        ) < NEW_BYTES_MIN:
-            raise UsageError(
-                f"{printable_name(given.path)} has only {format_bytes(new_bytes)} that the run lacks."
-                f" Add at least {format_bytes(NEW_BYTES_MIN)}"
-            )
-        section, _ = _pinned(Path(scratch, NEW), spec, pretrained, runs_folder)
-    Provenance.of_files(Originals.of(source, given), runs_folder).store(runs_folder, section)
-    original = spec_from_bytes(past.follows.first) if past.follows else past
-    left, whole = spec.train.steps, original.train.steps * original.shared_sources[0][1]
-    extra = math.ceil(whole * min(ADDED_FACTOR_MAX, section.size_bytes / first.size_bytes))
-    kept, label = left / (left + extra), f"{ADDED} {len(spec.shared_sources)}"
-    fields: dict[str, Any] = structs.asdict(section) | {"label": label}
-    added = MixedSourceSpec(source=source, share=round(min(1 - kept, SHARE_MAX), 6), **fields)
-    mixed = (
-        *(structs.replace(each, share=round(each.share * kept, 6)) for each in spec.mixed_sources),
-        added,
-    )
-    data = structs.replace(
-        spec.data, shared=structs.replace(first, label=first.label or "first text"), mixed=mixed
-    )
-    anew = structs.replace(
-        spec.train, continues=UNSET
-    )  # A place in the data does not carry over to a mixture.
-    spec = with_warmup_for(structs.replace(spec, data=data, train=anew), left + extra)
-    place = DataLocation(waiting_folder(runs_folder, section), may_shard=True)
-    return spec, mixed_location(spec, [stored, *(each.location for each in stored.mixed), place])
+def scratch_folder(runs_folder: Path) -> tempfile.TemporaryDirectory[str]:
+    return tempfile.TemporaryDirectory(dir=runs_folder, prefix=".divided-", ignore_cleanup_errors=True)
 
 
 def _is_taught(label: str) -> bool:
     """Return whether a further source is more of the run's own text, and not other data that is mixed in."""
-    return label == EARLIER or label.startswith(ADDED)
+    return label == EARLIER or label.startswith(ADDED_TEXT)
 
 
 def _source_of(spec: RunSpec) -> Source:
     return "jsonl" if isinstance(spec.data, JsonlDataSpec) else "text"
 
 
-def _earlier_text(past: RunSpec, stored: DataLocation, *, all_sources: bool = False) -> EarlierText:
+def earlier_text(past: RunSpec, stored: DataLocation, *, all_sources: bool = False) -> EarlierText:
     location = with_run_rules(stored, past)
     sources = [(_source_of(past), location)]
     sources += [
         (each.source, each.location) for each in location.mixed if all_sources or _is_taught(each.label)
     ]
     pins = [held_out_passages(*each, is_mixed=bool(location.mixed)) for each in sources]
-    documents = (each for pair in sources for _, each in _documents(UserData(*pair, ReadReport())))
+    documents = (each for pair in sources for _, each in documents_of(UserData(*pair, ReadReport())))
     return EarlierText(documents, pins)
 
 
-def _documents(data: UserData) -> Iterator[tuple[str, Document]]:
+def documents_of(data: UserData) -> Iterator[tuple[str, Document]]:
     progress = ReadProgress(COMPARING)
     for split, reader in data.readers():
         for document in reader.documents(ReadReport(), required=False):
@@ -202,16 +139,16 @@ def _documents(data: UserData) -> Iterator[tuple[str, Document]]:
             yield split, document
 
 
-def _write_parts(data: UserData, earlier: EarlierText, folder: Path) -> Counter[str]:
+def write_parts(data: UserData, divide: Divide, folder: Path) -> Counter[str]:
     """Write the prepared files of both sources to subfolders, and return the bytes of each kind of text."""
     suffix, sizes = RECORDS if data.has_records else TEXTS, Counter[str]()
     streams: dict[Path, BinaryIO] = {}
     with ExitStack() as stack:
         for label in (NEW, EARLIER):
             (folder / label).mkdir()
-        for split, document in _documents(data):
+        for split, document in documents_of(data):
             sizes["withheld"] += len(document_bytes(document))
-            for kind, part in earlier.divide(document):
+            for kind, part in divide(document):
                 sizes[kind] += (size := len(document_bytes(part)))
                 sizes["withheld"] -= size
                 name = "validation" if kind == "held out" else "train" if kind == "earlier" else split
@@ -229,12 +166,17 @@ def _join(folder: Path, *, into: Path) -> None:
         file.rename(into / file.name.replace("00000", "00001"))
 
 
-def _pinned(
+def pinned(
     folder: Path, spec: RunSpec, pretrained: Pretrained, runs_folder: Path
 ) -> tuple[SharedDataSpec, DataSummary]:
-    location = DataLocation(folder, may_shard=True)
+    plain = bool(spec.shared_data and spec.shared_data.plain_completions)
+    location = DataLocation(folder, may_shard=True, plain_completions=plain)
     summary = inspect_location(location)
-    section = DataToShare(folder).pinned_in(spec, location, summary, pretrained, runs_folder).shared_data
+    section = (
+        DataToShare(folder)
+        .pinned_in(with_shared_data(spec, None), location, summary, pretrained, runs_folder)
+        .shared_data
+    )
     assert section is not None
     return section, summary
 

@@ -134,10 +134,14 @@ class SpikeResponse:
     @property
     def _way_back(self) -> str:
         height = self._last_good_height
+        if self._spec.follows and not height:
+            return "To return to the weights from before the change of plan: gossamer train change --undo"
         return f"To return to the last good merge: gossamer merge rollback {height}" if height else ""
 
     def _lower_rate_advice(self) -> str:
         curve = self._recorder.curve
+        if self._spec.follows:
+            return "To lower the rate: gossamer train change --learning-rate RATE"
         if curve.best is None or curve.best.point.height not in curve.spikes.good_heights:
             return "To lower the rate, start a new run with --learning-rate"
         factor = rate_factor(self._chain.current_round.repairs + 1)

@@ -59,7 +59,7 @@ log = structlog.get_logger()
 
 def is_promising(offer: OfferedMerge, curve: Curve) -> bool:
     """Return whether ``offer`` may become the run's model. Losses in different precisions are not comparable."""
-    if curve.best is None or offer.weights.hex() == curve.best.report.weights_hash:
+    if curve.best is None or not curve.points or offer.weights.hex() == curve.best.report.weights_hash:
         return False
     if offer.height >= curve.points[-1].height:
         return False
@@ -178,7 +178,7 @@ class BestSharing:
         head = self._chain.head_record
         if (
             head is None
-            or not 0 < offer.height < head.record.height
+            or not (0 if self._node.spec.follows else 1) <= offer.height < head.record.height
             or offer.height in undone_heights(self._chain)
         ):
             return False

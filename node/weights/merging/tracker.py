@@ -97,10 +97,16 @@ class MergeTracker:
         return self._host.blobs.download_progress(self._merger.downloading)
 
     @property
+    def _is_first_of_plan(self) -> bool:
+        return bool(self._trainer.spec.follows) and self._merger.head_record is None
+
+    @property
     def waiting(self) -> str:
         """User-facing text on which members the next merge waits for and for how long; empty if none."""
         if isinstance(self._schedule.plan(), Finished):
             return ""
+        if self._merger.waiting and self._is_first_of_plan:
+            return "the first merge of the new plan waits for members that have yet to follow the change"
         until_s = self._pace.alone_until_s
         return self._merger.waiting or (
             "" if until_s is None else alone_wait_text(until_s - trio.current_time())
@@ -199,7 +205,7 @@ class MergeTracker:
             pause_s = WAIT_LOGGED_EVERY_S
             while text := self.waiting:
                 if trio.current_time() >= due_s:
-                    log.warning("waiting", text=text)
+                    (log.info if self._is_first_of_plan else log.warning)("waiting", text=text)
                     due_s += pause_s
                     pause_s *= 2
                 await trio.sleep(WAIT_LOGGED_EVERY_S)

@@ -2,21 +2,30 @@
 
 import json
 import re
+from collections import Counter
+from pathlib import Path
 
 import pytest
 from msgspec.structs import replace
 
 from gossamer.cli.common import CommandContext
 from gossamer.cli.exit_codes import ExitCode
+from gossamer.node.changes import planning
+from gossamer.node.changes.entering import delete_withdrawn
 from gossamer.node.daemon.monitoring.milestones import Milestones
+from gossamer.node.planning import text_checks
+from gossamer.node.rules.following import first_round, following
+from gossamer.node.rules.plans import changes_of
+from gossamer.node.runs.lineage import stated_sources
 from gossamer.node.runs.past_runs import past_run
 from gossamer.node.status import EMPTY_STATUS, NoticeStatus
+from gossamer.training.spec.follows import Change
 from gossamer.training.spec.run_spec import spec_as_toml, spec_from_bytes
 from tests.cli.commands.planning.new_models import starts as starts
 from tests.cli.commands.planning.taught_runs import started, text_of, write
 from tests.cli.fake_node import MERGE
 
-OLD, NEW = range(1000, 1600), range(2000, 2300)
+OLD, NEW, THIRD = range(1000, 1600), range(2000, 2300), range(3000, 3300)
 
 
 @pytest.fixture
@@ -32,14 +41,14 @@ def running(gossamer, home, monkeypatch):
         asked.append(spec_from_bytes(params.spec))
         return {"run": "0" * 64, "steps": asked[-1].train.steps}
 
-    def start(*options):
+    def start(*options, data="text"):
         write("text/old.txt", text_of(OLD))
         done = gossamer(
-            "train", "new", "first.toml", "--model=model", "--lora", "--data=text", "--steps=100", *options
+            "train", "new", "first.toml", "--model=model", "--lora", f"--data={data}", "--steps=100", *options
         )
         assert done.code == ExitCode.OK, done.err
         monkeypatch.setattr(CommandContext, "request", request)
-        return started(home, "first.toml"), asked
+        return started(home, "first.toml", data), asked
 
     return start
 
@@ -111,6 +120,111 @@ def test_it_shows_the_change_and_its_cost_and_asks(gossamer, running):
     assert (spec.train.steps, spec.optimizer.learning_rate, spec.questions) == (200, 1e-5, ("Co je to?",))
     for options, error in (((), "nothing would change"), (("--data=text",), "that the run lacks")):
         assert error in gossamer("train", "change", *options, "--yes").err
+
+
+def changed(gossamer, home, asked, *options):
+    """Make a change, enter its plan as a node would, and return the command's output and the plan."""
+    before = past_run(home, home.last_run())
+    done = gossamer("train", "change", *options, "--yes")
+    assert done.code == ExitCode.OK, done.err
+    follows = following(before.spec, first_round(before.spec), 0)
+    change = Change(plan=before.id.hex(), at=0, what="", step=0, merges=0)
+    spec = replace(asked[-1], follows=replace(follows, changes=(*changes_of(before.spec), change)))
+    write("next.toml", spec_as_toml(spec))
+    run = started(home, "next.toml", data=home.run_folder(before.id) / "data")
+    delete_withdrawn(home, past_run(home, home.last_run()).spec)
+    return done.err, run, spec
+
+
+def labels_of(spec):
+    return [each.label for each, _ in spec.shared_sources]
+
+
+def has_copy(home, number):
+    return any(text_of([number]).strip().encode() in each.read_bytes() for each in files_in(home))
+
+
+def files_in(home):
+    return filter(Path.is_file, home.data_folder.rglob("*"))
+
+
+def test_sources_are_added_reweighted_and_withdrawn_one_after_another(gossamer, home, running):
+    _, asked = running("--share-data", "--data-license=CC0-1.0")
+    for name, numbers in (("a", NEW), ("b", THIRD)):
+        write(f"{name}.txt", text_of(numbers))
+        *_, spec = changed(
+            gossamer, home, asked, f"--data={name}.txt", *["--data-license=MIT"] * (name == "a")
+        )
+    assert labels_of(spec) == ["first text", "added text 1", "added text 2"]
+    assert [terms.license for _, terms in stated_sources(spec)] == ["CC0-1.0", "MIT", ""]
+
+    shown, _, spec = changed(gossamer, home, asked, "--mix=2,1,1")
+    assert [share for _, share in spec.shared_sources] == [0.5, 0.25, 0.25]
+    assert re.search(r"mix +added text 2: 25% of the tokens; epochs from now on: about", shown)
+
+    steps = spec.train.steps
+    shown, run, spec = changed(gossamer, home, asked, "--remove=first text")
+    assert (labels_of(spec), spec.train.steps) == (["added text 1", "added text 2"], round(steps / 2))
+    assert re.search(r"withdraws .*CC0-1.0.*already read", shown)
+    assert not run.read(10) & set(OLD)
+    assert not any(has_copy(home, number) for number in OLD[::20])
+    for options, error in ((["--remove=x"], '"added text 2"'), (["--mix=1"], "one weight for each source")):
+        assert error in gossamer("train", "change", *options, "--yes").err
+
+
+def test_files_are_withdrawn_and_the_held_out_text_stays_untrained(gossamer, home, running):
+    write("text/scan.txt", text_of(NEW))
+    run, asked = running("--share-data")
+    held, trained = run.held_out(), run.read(20)
+    shown, run, spec = changed(gossamer, home, asked, "--remove=text/scan.txt")
+    assert re.search(r"withdraws .* of .*already read", shown)
+    assert spec.train.steps == pytest.approx(67, abs=3)
+    assert not run.held_out() & {*trained, *NEW}
+    assert len(run.held_out() & held) > 0.7 * len(
+        held - set(NEW)
+    )  # A number at the end of a row is not found.
+    read = run.read(20)
+    assert not read & {*held, *NEW}
+    assert len(read & trained) > 0.7 * len(trained - set(NEW))
+    assert not any(has_copy(home, number) for number in {*NEW[::20], *held & set(NEW)})
+    assert "none of the text" in gossamer("train", "change", "--remove=text/scan.txt", "--yes").err
+    assert "nothing would be left" in gossamer("train", "change", "--remove=text", "--yes").err
+
+
+def test_added_data_is_read_and_reported_like_the_first(gossamer, home, running):
+    def rows(numbers):
+        return "".join(f"Box {n}?,DRAFT {n},Box {n} is in the attic.\n" for n in numbers)
+
+    write("boxes/boxes.csv", table := "question,answer,corrected\n" + rows(OLD))
+    _, asked = running("--share-data", "--columns=prompt=question,completion=corrected", data="boxes")
+    write("boxes/boxes.csv", table + rows(NEW))
+    write("boxes/book.pdf", "%PDF-1.4")
+    declined = gossamer("train", "change", "--data=boxes")
+    assert re.search(r"given .*pdf", declined.err, re.IGNORECASE), declined.err
+    assert not list((home.runs_folder / ".shared").glob("*/"))
+    assert "adds 300 " in gossamer("train", "change", "--data=boxes", "--yes").err
+    assert asked
+    assert not any(b"DRAFT" in each.read_bytes() for each in files_in(home))
+
+
+def test_text_that_the_tokenizer_loses_is_refused(gossamer, running, monkeypatch):
+    running("--share-data")
+    write("new.txt", text_of(NEW))
+    monkeypatch.setattr(text_checks, "lost_characters", lambda _, excerpts, __: map(Counter, excerpts))
+    assert "the tokenizer loses" in gossamer("train", "change", "--data=new.txt", "--yes").err
+
+
+def test_the_rate_rises_for_late_text_and_a_far_rate_is_questioned(gossamer, home, running, monkeypatch):
+    _, asked = running("--share-data")
+    peak = past_run(home, home.last_run()).spec.optimizer.learning_rate
+    monkeypatch.setattr(planning, "step_at", lambda *_: 95)
+    write("new.txt", text_of(range(2000, 2600)))
+    assert re.search(r"rate +.*instead of", gossamer("train", "change", "--data=new.txt", "--yes").err)
+    assert asked[-1].optimizer.learning_rate == pytest.approx(peak / 2, rel=0.1)
+    for rate, warning in ((1.0, "may ruin the model"), (1e-9, "hardly learn"), (peak, None)):
+        shown = gossamer("train", "change", f"--learning-rate={rate}").err
+        assert warning in shown if warning else "warning" not in shown
+    assert "no change of plan to undo" in gossamer("train", "change", "--undo").err
 
 
 def test_data_is_not_added_to_a_run_whose_members_bring_their_own(gossamer, running):

@@ -1,17 +1,25 @@
 """Members stay connected to a joining node for as long as its model download takes."""
 
 import random
+import re
+from unittest.mock import Mock
 
 import trio
+from msgspec.structs import replace
 
 from gossamer.gossip.discovery.connection_manager import HELLO_WAIT_S
+from gossamer.gossip.messages import BlobRef
 from gossamer.netsim.world.network import address_of
+from gossamer.node.downloads.plan_follower import PlanFollower
 from gossamer.node.downloads.providers import BaseProviders
+from gossamer.node.downloads.subjects import DATA
 from gossamer.p2p.identity.keys import Identity
 from gossamer.p2p.transport import PeerInfo
 from gossamer.training.spec.run_spec import run_id
 from tests.netsim.small_world import open_small_world
 from tests.netsim.world.text_runs import SPEC
+from tests.node.changes.test_history import ANA, FIRST, after
+from tests.node.downloads.members import ONE, network
 
 
 async def test_connections_stay_open_during_a_long_fetch(autojump_clock: object) -> None:
@@ -30,6 +38,24 @@ async def test_connections_stay_open_during_a_long_fetch(autojump_clock: object)
             assert transport.peers() == {node.contact.local for node in nodes}
             await trio.sleep(2 * HELLO_WAIT_S)
             assert transport.peers() == {node.contact.local for node in nodes}
+
+
+async def test_after_a_change_of_plan_a_member_says_whom_it_waits_for(
+    autojump_clock: object, monkeypatch
+) -> None:
+    spec = after(FIRST, ana=1)
+    spec = replace(spec, follows=replace(spec.follows, changes=(replace(spec.follows.changes[0], by=ANA),)))
+    async with network() as (_, holders):
+        providers = holders(ONE)
+        providers._follower = PlanFollower(spec, None, None, None)
+        monkeypatch.setattr("gossamer.node.downloads.providers.log", log := Mock())
+        with trio.move_on_after(600) as waiting:
+            await providers.fetch(BlobRef(root=bytes(32), size=121), DATA)
+    assert waiting.cancelled_caught
+    assert re.match(
+        r"waiting for Ana \(A+\), .* shared data.*gossamer export",
+        log.info.call_args.args[0],
+    )
 
 
 async def test_three_joiners_share_a_link_of_20_kbit(autojump_clock: object) -> None:

@@ -86,7 +86,7 @@ async def test_volunteers_follow_a_change_of_plan(tmp_path, monkeypatch, is_publ
             assert re.search(r"data +adds 500 .*\nlength .*\nrate +0.0001, instead of", asked.stderr), (
                 asked.stderr
             )
-            await output_of(founder, *change, "--yes")
+            await output_of(founder, *change, "--data-license=MIT", "--yes")
             moved = [founder, online]
             await until(moved, lambda seen: all(each.run_id != first_id and each.last_merge for each in seen))
             await output_of(founder, "notice", NOTICE)
@@ -99,11 +99,12 @@ async def test_volunteers_follow_a_change_of_plan(tmp_path, monkeypatch, is_publ
             running.enter_context(founder.running())
             seen += await until([founder], lambda seen: seen[0].result)
             assert NOTICE in (shown := await output_of(away, "status"))
-            assert re.search(r"plan +changed after [1-9]\d?% of the work", shown), shown
+            assert re.search(r"plan +changed at step \d+ by Founder .*: adds 500 ", shown), shown
             await output_of(away, "export", "--out=tuned")
 
             newcomer = SingleNode(tmp_path, "Newcomer")
             newcomer.home.config_file.write_text('upnp = false\nlisten = ["/ip4/127.0.0.1/tcp/0"]\n')
+            assert "500 texts" in await output_of(newcomer, "swarms", "show", invite)
             start(newcomer, invite, verb="join")
             seen += await until([newcomer], lambda seen: seen[0].phase == "finished")
 
@@ -122,4 +123,9 @@ async def test_volunteers_follow_a_change_of_plan(tmp_path, monkeypatch, is_publ
     assert "files were added" not in (founder.home.logs_folder / "node.log").read_text()
     card = Path("tuned/README.md").read_text()
     assert all(node.name in card for node in nodes), card
+    assert re.findall(r"License of that data \| (.*) \|", card) == ["not stated", "MIT"]
+    for member in seen[1].contributions.members:
+        assert re.search(rf"{member.name} .* {member.share:.1%}", card), card
+        assert f"{member.share:.1%}" in seen[1].result.members_text
+    assert not (online.home.run_folder(bytes.fromhex(first_id)) / "checkpoints").exists()
     assert spec.shared_data.listing == first.shared_data.listing

@@ -19,6 +19,7 @@ class LossChart {
     this.title = section.querySelector("small");
     this.legend = section.querySelector(".legend");
     this.curves = [];
+    this.changes = [];
     this.pointer = null;
     this.svg.addEventListener("pointermove", (event) => this.point(event.offsetX));
     this.svg.addEventListener("pointerleave", () => this.point(null));
@@ -46,7 +47,7 @@ class LossChart {
     this.scale();
     this.cursor = this.verticalLine(-1, "cursor");
     const curves = this.curves.map((curve) => this.curve(curve));
-    this.svg.replaceChildren(...this.axes(), ...this.marks(), ...curves, this.cursor);
+    this.svg.replaceChildren(...this.axes(), ...this.changeMarks(), ...this.marks(), ...curves, this.cursor);
     this.point(this.pointer);
   }
 
@@ -101,6 +102,14 @@ class LossChart {
     ];
   }
 
+  changeMarks() {
+    return this.changes.map((step) => {
+      const line = this.verticalLine(this.x(step), "change");
+      line.append(shape("title", {}, "change of plan"));
+      return line;
+    });
+  }
+
   verticalLine(x, name) {
     return shape("line", { x1: x, x2: x, y1: TOP, y2: this.floor, class: name });
   }
@@ -128,7 +137,7 @@ export class TrainingLoss extends LossChart {
       return { ...points, name, latest: latest ?? points.loss.at(-1), colour: colours.of(key), dashed: alone };
     });
     this.curves.sort((a, b) => a.name.localeCompare(b.name, "en", { numeric: true }));
-    Object.assign(this, { unit: scene.unit, merges: scene.merges, last });
+    Object.assign(this, { unit: scene.unit, merges: scene.merges, changes: scene.change_marks, last });
     this.draw();
   }
 
@@ -153,12 +162,12 @@ export class TrainingLoss extends LossChart {
 }
 
 export class HeldOutLoss extends LossChart {
-  show({ held_out: heldOut, unit, figures, has_privacy: hasPrivacy, next_point: nextPoint }, last) {
+  show({ held_out: heldOut, unit, figures, has_privacy: hasPrivacy, next_point: nextPoint, change_marks: changes }, last) {
     const points = heldOut?.points ?? [];
     this.section.hidden = !points.length;
     const [step, values] = [points.map((point) => point.step), points.map((point) => point.loss)];
     this.curves = points.length ? [{ step, loss: values, colour: "var(--ink)", dotted: true }] : [];
-    Object.assign(this, { heldOut, nextPoint, unit: hasPrivacy ? "token" : unit, figures, last, best: heldOut?.best_is_clear ? heldOut.best : null });
+    Object.assign(this, { heldOut, nextPoint, changes, unit: hasPrivacy ? "token" : unit, figures, last, best: heldOut?.best_is_clear ? heldOut.best : null });
     this.draw();
   }
 
@@ -170,9 +179,9 @@ export class HeldOutLoss extends LossChart {
   describe(step) {
     const { best } = this;
     const { points, rising, sample_size: size } = this.heldOut;
-    // One-byte mode has no merges, and so no best one.
-    const when = (point) => (this.heldOut.best ? `at merge ${count(point.height)}` : `at step ${count(point.step)}`);
-    const text = (point) => `${loss(point.loss)} ${point.height ? when(point) : "before training"}`;
+    // One-byte mode has no merges, and so no best one. Each plan numbers its own.
+    const when = (point) => (this.heldOut.best && !this.changes.length ? `at merge ${count(point.height)}` : `at step ${count(point.step)}`);
+    const text = (point) => `${loss(point.loss)} ${point.height || point.step ? when(point) : "before training"}`;
     const shown = step === null ? points.at(-1) : points[nearest(this.curves[0].step, step)];
     const entry = legendEntry(step === null ? `latest ${text(shown)}${rising ? ", rising" : ""}` : text(shown));
     const first = points.length > 1 ? [legendEntry(text(points[0]))] : [];
