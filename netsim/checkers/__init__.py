@@ -12,6 +12,7 @@ from gossamer.netsim.checkers.equal_bits import EqualBits
 from gossamer.netsim.checkers.exact_average import ExactAverage
 from gossamer.netsim.checkers.lost_work import LostWork
 from gossamer.netsim.checkers.marks import Marks
+from gossamer.netsim.checkers.moves import Moves
 from gossamer.netsim.checkers.order import Agreement, Monotonic
 from gossamer.netsim.checkers.rebase import Rebase
 from gossamer.netsim.checkers.record_graph import RecordGraph
@@ -30,9 +31,16 @@ def build_by_run(
     world: WorldView, report: ReportFailure, marks: MarkRegistry | None = None, healing_s_max: float = 0.0
 ) -> list[Checker]:
     """Like ``build``, for a world whose plan may change."""
-    return [
-        ByRun(world, report, lambda run: build(run, report, marks and marks.in_run(run.spec), healing_s_max))
-    ]
+    conservations: list[Conservation] = []
+
+    def of_plan(plan: WorldView) -> list[Checker]:
+        checkers = build(plan, report, None, healing_s_max)
+        if marks:
+            conservations.append(Conservation(plan, report, marks.in_run(plan.spec)))
+        return [*checkers, *conservations[-1:]]
+
+    whole = [Marks(world, report, marks, conservations)] if marks else []
+    return [ByRun(world, report, of_plan), Moves(world, report), *whole]
 
 
 def build(
@@ -68,4 +76,4 @@ def build(
 
 def _step_checkers(world: WorldView, report: ReportFailure, marks: MarkRegistry) -> list[Checker]:
     conservation = Conservation(world, report, marks)
-    return [conservation, Marks(world, report, marks, conservation)]
+    return [conservation, Marks(world, report, marks, [conservation])]

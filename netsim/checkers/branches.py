@@ -208,7 +208,9 @@ class ForkChoice(BaseChecker):
         return [
             other.number
             for other, node in self.running()
-            if node.mode.merges.stored == head and other.identity.peer in connected and not other.disk.damaged
+            if node.mode.merges.stored == head
+            and other.identity.peer in connected
+            and not other.disk.has_flipped_bits()
         ]
 
     def _lost_tokens(self, old: bytes, new: bytes, *, was_away: bool) -> int:

@@ -2,7 +2,7 @@
 
 import math
 from collections import defaultdict
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 
 import numpy as np
 import trio
@@ -15,8 +15,10 @@ from gossamer.netsim.checkers.conservation import Conservation
 from gossamer.netsim.checkers.lost_work import has_bad_disk
 from gossamer.netsim.world.marks import MarkRegistry, Places, Steps
 from gossamer.netsim.world.trainer import trainer_of
+from gossamer.node.rules.plans import is_undone
 from gossamer.node.weights.merging.host import Adoption
 from gossamer.node.weights.mode import WeightsNode
+from gossamer.training.spec.run_spec import run_id
 
 CAUSES = ("unsaved", "dropped", "rejected", "late", "interrupted")
 """Why a step may be missing. ``netsim.results.METRICS`` describes them."""
@@ -47,10 +49,11 @@ class Marks(BaseChecker):
         world: WorldView,
         report: ReportFailure,
         registry: MarkRegistry,
-        conservation: Conservation,
+        conservations: Sequence[Conservation],
     ) -> None:
         super().__init__(world, report)
-        self._conservation = conservation
+        self._conservations = conservations
+        """One for each plan."""
         self._registry = registry
         self._merged = registry.taken_by()
         """The steps that have been in any global weights."""
@@ -72,12 +75,19 @@ class Marks(BaseChecker):
         self._too_many = registry.taken_by()
         """The steps beyond the limit of an excuse. No later event excuses them."""
         self._met_end_s: dict[int, float] = {}
+        self._plans: dict[int, bytes] = {}
+        self._final_rounds: dict[int, bytes] = {}
+        self._offered_early: set[tuple[int, bytes]] = set()
+        """The machines whose offer to a round was fixed before that round became the last, and its parent."""
+        self._brought = registry.taken_by()
+        """The steps that members have brought into a later plan, which the change may have kept from a merge."""
         self._due = registry.taken_by()
         self._summary: dict[str, float] = {}
 
     def attach(self, machine: MachineView, node: WeightsNode) -> None:
         host, trainer = node.mode.merge_host, trainer_of(node)
         captured = self._registry.taken_by()
+        self._note_move(machine, node)
         self._met_end_s.pop(machine.number, None)
         self._usual_slowness.setdefault(machine.number, machine.compute.slowness)
 
@@ -87,6 +97,13 @@ class Marks(BaseChecker):
         def saved(*_: object, **__: object) -> None:
             self._saved |= captured
 
+        def expect_final(parent: bytes) -> None:
+            if parent != self._final_rounds.get(machine.number):
+                self._final_rounds[machine.number] = parent
+                if parent in host.progress.pending:
+                    self._offered_early.add((machine.number, parent))
+
+        self.hook(host.contributions.expect_final).before(expect_final)
         self.hook(trainer.checkpoint).after(capture)
         self.hook(node.checkpoints.save).after(saved)
         self.hook(trainer.learner.run_slice).before(lambda *_, **__: self._note_steps(machine, node))
@@ -96,12 +113,28 @@ class Marks(BaseChecker):
             self.hook(host.take).before(lambda *_, **__: self._check_report(machine, node))
             self.hook(trainer.learner.run_slice).before(lambda *_, **__: self._note_slice(machine, node))
 
+    def _note_move(self, machine: MachineView, node: WeightsNode) -> None:
+        """The steps of a branch that a change of plan has left out are unmerged again. An undone plan's are lost."""
+        before, self._plans[machine.number] = self._plans.get(machine.number), run_id(node.spec)
+        if before in (None, run_id(node.spec)) or not node.options.trains:
+            return
+        start = self._adopted[machine.number] = self._registry.found_in(trainer_of(node).learner.read())
+        left_out = self._registry.taken_by(machine.number) & ~start
+        self._brought |= left_out
+        if (
+            node.spec.distrusts_branches
+        ):  # Strangers may drop any branch, and give a brought one little weight.
+            self._excused["dropped"] |= left_out & self._merged
+        self._merged &= ~left_out
+        if before and is_undone(before, node.spec):
+            self._excused["rejected"] |= left_out
+
     def ended(self, machine: MachineView, node: WeightsNode, how: str) -> None:
         # A node that stops waits only two usual steps for the running one, which its checkpoint has to follow.
         is_hung = machine.compute.slowness > 2 * self._usual_slowness[machine.number]
         if how != "left" or has_bad_disk(machine) or is_hung:
             self._note_crash(machine)
-        if machine.disk.damaged:
+        if machine.disk.has_flipped_bits():
             others = [steps for number, steps in self._adopted.items() if number != machine.number]
             held = self._adopted[machine.number] | self._unmerged(machine)
             self._excused["interrupted"] |= held & ~np.any(others, axis=0)
@@ -151,7 +184,11 @@ class Marks(BaseChecker):
     def _note_end(self, machine: MachineView, adoption: Adoption) -> None:
         """A contributor whose final merge was overdue has been cut off, and could not know that the run would end."""
         unmerged = self._unmerged(machine)
-        if adoption.contributed and adoption.duration_s <= OVERDUE_S:
+        if not adoption.contributed:  # It was away from its move until the end.
+            self._excused["dropped"] |= unmerged & self._brought
+        if adoption.contributed and (machine.number, adoption.record.parent) in self._offered_early:
+            count_max = self._interruption_steps(machine)
+        elif adoption.contributed and adoption.duration_s <= OVERDUE_S:
             count_max = RUNNING_STEPS_MAX
         else:
             count_max = self._interruption_steps(machine)
@@ -205,7 +242,7 @@ class Marks(BaseChecker):
             if (
                 lost
                 and reported < (1 - REPORT_ERROR_MAX) * self._dropped[number]
-                and not machine.disk.damaged
+                and not machine.disk.has_flipped_bits()
             ):
                 self.fail(
                     f"reports {reported:.0f} dropped steps, but has lost {self._dropped[number]:.0f}", number
@@ -233,7 +270,8 @@ class Marks(BaseChecker):
             self._due = self._registry.taken_by(*(each.number for each in self.honest() if each.wanted))
 
     def finished(self, now_s: float) -> None:
-        self._excused["interrupted"] |= self._conservation.lost  # It has failed unless these had an excuse.
+        for conservation in self._conservations:
+            self._excused["interrupted"] |= conservation.lost  # It has failed unless these had an excuse.
         kept = np.all([self._in_head(number) for number in self.world.core], axis=0)
         missing = self._due & ~kept
         self._summary["steps_marked"] = float(self._due.sum())

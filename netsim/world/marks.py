@@ -52,14 +52,15 @@ class MarkRegistry:
         """The machine that has set each mark."""
         self._blocks = iter(range(0, count - BLOCK + 1, BLOCK))
         self._next: dict[int, int] = {}
-        self._later: dict[bytes, MarkRegistry] = {}
+        self._whole = self
+        self._plans: dict[bytes, MarkRegistry] = {}
 
     def in_run(self, spec: RunSpec) -> MarkRegistry:
-        """Return the registry of the steps in one run. After a change of plan, earlier marks have no author."""
-        if spec.follows and run_id(spec) not in self._later:
-            later = self._later[run_id(spec)] = copy.copy(self)
-            later.authors = np.full(len(self.authors), UNUSED)
-        return self._later.get(run_id(spec), self)
+        """Return a registry in which only the steps of one plan have authors. This one has those of all plans."""
+        if run_id(spec) not in self._plans:
+            plan = self._plans[run_id(spec)] = copy.copy(self)
+            plan.authors = np.full(len(self.authors), UNUSED)
+        return self._plans[run_id(spec)]
 
     def assign(self, machine: int) -> int:
         """Return the index of an unused mark. Raises GossamerError if there is none."""
@@ -70,7 +71,7 @@ class MarkRegistry:
                 why="every step needs one",
                 fix="raise learner.marks and learner.dimension",
             )
-        self.authors[index] = machine
+        self.authors[index] = self._whole.authors[index] = machine
         self._next[machine] = index + 1
         return index
 

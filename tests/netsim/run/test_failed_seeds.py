@@ -46,6 +46,9 @@ def case(seed, situation, *, staged_in=None, scenario=WITH_FOUNDER, until_s=None
         case(430009, "a member with long steps offers too late", scenario=CHANGING, until_s=700),
         case(430019, "the power fails while a checkpoint waits for a merge", scenario=CHANGING),
         case(430094, "a change of plan meets a merge that has stalled", scenario=CHANGING, until_s=1150),
+        case(460085, "a round becomes the last after an offer", scenario=CHANGING),
+        case(461002, "strangers bring a branch", staged_in="test_plan_changes", scenario=CHANGING),
+        case(880017, "a change of plan meets a separate branch", scenario=CHANGING),
     ],
 )
 def test_seed_passes(scenario, seed, until_s):

@@ -1,6 +1,7 @@
 """Members follow a change of plan by themselves, and only one that a steward has signed."""
 
 import pytest
+import torch
 import trio
 from msgspec.structs import replace
 
@@ -12,11 +13,15 @@ from gossamer.netsim.world import moving
 from gossamer.netsim.world.crash_injection import at_operation
 from gossamer.netsim.world.queries import global_weights_of, have_one_model, unmerged_tokens_of
 from gossamer.netsim.world.signer import machine_peer
+from gossamer.node.changes.carrying import Carrier
+from gossamer.node.home.hours import Hours
 from gossamer.node.peers.stewards import appoint, notice_of, post_notice
 from gossamer.node.planning.remaining_run import with_steps
 from gossamer.node.rules.following import following
+from gossamer.node.rules.plans import changes_of, credit_before
+from gossamer.node.weights.mode import WeightsMode
 from gossamer.training.spec.run_spec import canonical_bytes, run_id
-from tests.netsim.checked_world import MARKED_PROBLEM, MARKS, SPEC, merging_every
+from tests.netsim.checked_world import MARKED_PROBLEM, MARKS, SPEC, caught, merging_every, simulate
 from tests.netsim.swarms.defense.stewarded_runs import (
     SEED,
     STEP_S,
@@ -76,7 +81,7 @@ def test_steps_before_and_after_a_change_add_up_to_the_plan():
     run(script, 2, private_run(100), may_change=True)
 
 
-@pytest.mark.parametrize("how", ["online", "slow to load", "killed"])
+@pytest.mark.parametrize("how", ["online", "slow to load", "killed", "outside its hours"])
 def test_unmerged_steps_reach_the_model_of_the_next_run(how):
     """The steps are found by their marks in the weights."""
 
@@ -89,7 +94,7 @@ def test_unmerged_steps_reach_the_model_of_the_next_run(how):
         marks = quadratic_marks(MARKS, world.spec, MARKED_PROBLEM.dimension)
         unmerged = marks.found_in(member.mode.trainer.read()) & ~marks.found_in(global_weights_of(member))
         assert unmerged.sum() >= 4
-        if how == "killed":
+        if how in ("killed", "outside its hours"):
             world.kill(1)
         spec = await moving.change(founder)
         if how == "slow to load":
@@ -99,8 +104,93 @@ def test_unmerged_steps_reach_the_model_of_the_next_run(how):
         await until(lambda: height(founder) >= 2, 300)
         if how != "online":
             assert not (marks.found_in(global_weights_of(founder)) & unmerged).all()
+            world.machines[1].hours = Hours.parse("00:05-23:00") if how == "outside its hours" else None
             await world.start(1)
+        if how == "outside its hours":
+            await until(lambda: world.machines[1].spec == spec and world.machines[1].node)
+            assert world.machines[1].node.pause.is_active
+            await until(lambda: not world.machines[1].node.pause.is_active, 300, poll_s=10)
         await until(lambda: marks.found_in(global_weights_of(founder))[unmerged].all(), 300, poll_s=2)
+
+    run(script, 3, private_run(merge_s=40), may_change=True, has_marks=True)
+
+
+async def change_with_unmerged_steps(world):
+    await world.start_all()
+    founder = world.machines[0].node
+    await until(lambda: height(founder) >= 1, 200)
+    await trio.sleep(20)
+    await merges(await nodes_in(world, await moving.change(founder), 0, 1), 1, 200)
+    world.core = (0, 1)
+    await trio.sleep(100)
+
+
+async def from_zeros(mode, hold=WeightsMode.hold_merges):
+    round_, weights = await hold(mode)
+    return round_, torch.zeros_like(weights)
+
+
+async def no_steps(*_, **__):
+    return None
+
+
+@pytest.mark.parametrize(
+    ("owner", "method", "fault", "checkers"),
+    [
+        (WeightsMode, "hold_merges", WeightsMode.hold_merges, set()),
+        (WeightsMode, "hold_merges", from_zeros, {"moves", "marks"}),
+        (Carrier, "_steps", no_steps, {"marks"}),
+    ],
+    ids=["no fault", "a start from zeros", "dropped steps"],
+)
+def test_the_checkers_see_across_a_change(monkeypatch, owner, method, fault, checkers):
+    monkeypatch.setattr(owner, method, fault)
+    options = {"seed": SEED, "step_s": STEP_S, "has_marks": True, "may_change": True}
+    failures = simulate(change_with_unmerged_steps, machines=2, spec=private_run(merge_s=40), **options)
+    assert caught(failures) == checkers
+
+
+def test_a_branch_that_was_apart_reaches_the_next_plan():
+    async def script(world):
+        founder, friend = await found_together(world)
+        await world.leave(0)
+        await merges([friend], 2, 600)
+        await world.leave(1)
+        marks = quadratic_marks(MARKS, world.spec, MARKED_PROBLEM.dimension)
+        apart = marks.found_in(global_weights_of(friend)) & ~marks.found_in(global_weights_of(founder))
+        assert apart.sum() >= 4
+        founder = await world.start(0)
+        await merges([founder], 1, 600)
+        [founder] = await nodes_in(world, await moving.change(founder), 0)
+        assert not marks.found_in(global_weights_of(founder))[apart].any()
+        world.switch_on(1)
+        await until(lambda: marks.found_in(global_weights_of(founder))[apart].all(), 300, poll_s=2)
+
+    run(script, 2, private_run(merge_s=20), may_change=True, has_marks=True)
+
+
+def test_an_undo_drops_the_undone_plan_and_keeps_the_steps_of_a_member_that_missed_it():
+    async def script(world):
+        await world.start_all()
+        founder, _, away = nodes = [each.node for each in world.machines]
+        await until(lambda: all(height(node) for node in nodes) and unmerged_tokens_of(away), 200)
+        await trio.sleep(10)
+        await away.mode.checkpointer.take()
+        marks = quadratic_marks(MARKS, world.spec, MARKED_PROBLEM.dimension)
+        missed = marks.found_in(away.mode.trainer.read()) & ~marks.found_in(global_weights_of(away))
+        world.kill(2)
+        bad = await moving.change(founder)
+        founder, member = await nodes_in(world, bad, 0, 1)
+        await trio.sleep(10)
+        undone = marks.found_in(member.mode.trainer.read()) & ~marks.found_in(world.machines[1].start)
+        back = await moving.undo(founder)
+        assert (back.start, credit_before(back)) == (bad.start, credit_before(bad))
+        assert [each.undoes or None for each in changes_of(back)] == [None, run_id(world.spec).hex()]
+        world.switch_on(2)
+        founder, *_ = await nodes_in(world, back, 0, 1, 2)
+        await until(lambda: marks.found_in(global_weights_of(founder))[missed].all(), 300, poll_s=2)
+        assert undone.sum() >= 4
+        assert not marks.found_in(global_weights_of(founder))[undone].any()
 
     run(script, 3, private_run(merge_s=40), may_change=True, has_marks=True)
 
