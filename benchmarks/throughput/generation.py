@@ -27,7 +27,7 @@ from gossamer.training.models.adapters import lora
 from gossamer.training.models.formats.frozen_linear import FrozenLinear
 from gossamer.training.models.formats.table import FORMATS
 from gossamer.training.replay.targets import likeliest
-from gossamer.training.replay.writer import LENGTH_MAX, TEXTS_ON_CPU
+from gossamer.training.replay.writer import LENGTH_MAX, TOKENS_ON_CPU
 from gossamer.training.spec.models import LoraSpec
 
 SHAPES = MODELS | {"SmolLM2-360M": SMOLLM2_360M}
@@ -72,7 +72,7 @@ def contestants(model: Any, passes: int) -> dict[str, tuple[int, Callable[[], No
     }
     for graph in (False, True) if is_gpu else (False,):
         allow_graphs(base, graph)
-        rows = Decoder(base).rows_in_memory(LENGTH_MAX) if is_gpu else TEXTS_ON_CPU
+        rows = Decoder(base).rows_in_memory(LENGTH_MAX) if is_gpu else TOKENS_ON_CPU // LENGTH_MAX
         name = "graph" if graph else "plain"
         found[f"chat, {name}"] = 1, partial(write, chat, 1, passes, graph=graph)
         for count in sorted({rows, min(rows, 32)}):

@@ -30,7 +30,7 @@ from gossamer.training.models.definition.extras import INSTALL
 from gossamer.training.models.formats.base_weights import BaseError
 from gossamer.training.models.formats.table import BaseDtype
 from gossamer.training.models.tuning.tuned_model import TunedModel
-from gossamer.training.publish.companion_files import write_companions
+from gossamer.training.publish.companion_files import includes_base, write_companions
 from gossamer.training.publish.model_card import ModelCard, TrainingRecord, private_card
 from gossamer.training.publish.model_folder import (
     ModelFolderError,
@@ -194,7 +194,7 @@ def _epochs_read(spec: RunSpec, record: TrainingRecord) -> dict[str, float]:
 def _check_base(model: Task | TunedModel | None, request: Export) -> str:
     """Verify the base model if the export copies its weights. Training may have ended long ago.
 
-    Adapters are worth having even without their local base model, so for them, return a note instead of raising.
+    Adapters are worth having even without their base model, so for them, return a note instead of raising.
     """
     if not isinstance(model, TunedModel) or model.folder is None:
         return ""
@@ -204,7 +204,7 @@ def _check_base(model: Task | TunedModel | None, request: Export) -> str:
         needs_base = bool(request.merged) or model.spec.lora.trains_embeddings
     if needs_base or request.is_gguf:
         check_weight_files(model.folder, model.pretrained)
-    elif model.spec.lora is not UNSET and model.spec.name is UNSET:
+    elif model.spec.lora is not UNSET and includes_base(model):
         try:
             check_weight_files(model.folder, model.pretrained)
         except BaseError as error:

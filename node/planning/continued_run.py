@@ -30,7 +30,7 @@ from gossamer.node.planning.private_run import with_privacy_facts
 from gossamer.node.planning.remaining_run import remaining_spec, with_budget_after, with_reading_of
 from gossamer.node.planning.request import RunRequest, with_context
 from gossamer.node.planning.shared_data import DataToShare, stored_location, with_shared_data
-from gossamer.node.planning.teaching.added_text import DividedText, with_new_text_first
+from gossamer.node.planning.teaching.added_text import DividedText, with_earlier_split
 from gossamer.node.planning.teaching.facts import teaching_facts
 from gossamer.node.planning.teaching.token_counts import COUNTED_EXCERPTS, TokenCounts
 from gossamer.node.planning.text_checks import text_warnings
@@ -130,7 +130,7 @@ def plan_continued_run(
     if to_share:  # Which records are shared depends on the context.
         pretrained = model.pretrained if model else None
         spec = to_share.pinned_in(spec, location, inspect_location(location), pretrained, request.runs_folder)
-        if teaches and pretrained and (divided := _divided(home, past, spec, pretrained)):
+        if divided := _divided(home, past, spec, pretrained, new_first=teaches and bool(pretrained)):
             spec, location, summary, added = divided.spec, divided.location, divided.first, divided.facts
     length = plan_length(
         request.usage.apply(spec), request.length, location, model, config, doing=doing, read_all=teaches
@@ -154,13 +154,19 @@ def plan_continued_run(
     return plan
 
 
-def _divided(home: Home, past: PastRun, spec: RunSpec, pretrained: Pretrained) -> DividedText | None:
+def _divided(
+    home: Home, past: PastRun, spec: RunSpec, pretrained: Pretrained | None, *, new_first: bool
+) -> DividedText | None:
     """Members download a data set on the hub as it is, so only the founder's files can be divided."""
     earlier, shared = past.spec.shared_data, spec.shared_data
     if not (earlier and shared) or earlier.name or shared.name or _shares_same_files(past.spec, spec):
         return None
     stored = stored_location(past.spec, home.run_folder(past.id))
-    return with_new_text_first(spec, past.spec, stored, pretrained, home.runs_folder) if stored else None
+    return (
+        with_earlier_split(spec, past.spec, stored, pretrained, home.runs_folder, new_first=new_first)
+        if stored
+        else None
+    )
 
 
 def _for_new_text(length: Length, request: RunRequest) -> Length:

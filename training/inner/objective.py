@@ -12,7 +12,6 @@ from gossamer.training.inner.execution import is_replayed
 from gossamer.training.inner.loss import accumulate_gradient
 from gossamer.training.inner.open_step import OpenStep
 from gossamer.training.inner.precision import MixedPrecision
-from gossamer.training.replay import budget
 
 
 class Objective(Protocol):
@@ -36,7 +35,10 @@ class MeanLoss:
 
     reports_loss = True
 
-    def __init__(self, model: nn.Module, runner: BatchRunner, precision: MixedPrecision) -> None:
+    def __init__(
+        self, model: nn.Module, runner: BatchRunner, precision: MixedPrecision, replay_weight: float
+    ) -> None:
+        self._replay_weight = replay_weight
         self._model = model
         self._runner = runner
         self._precision = precision
@@ -49,7 +51,7 @@ class MeanLoss:
 
     def accumulate(self, gradient: Tensor, batches: Sequence[Batch], step: OpenStep) -> list[Tensor]:
         def backward(batch: Batch) -> Tensor:
-            return self.backward(batch, step.divisor / (budget.WEIGHT if is_replayed(batch) else 1))
+            return self.backward(batch, step.divisor / (self._replay_weight if is_replayed(batch) else 1))
 
         losses = self._runner.train(batches, backward)
         return [loss for loss, batch in zip(losses, batches, strict=True) if not is_replayed(batch)]

@@ -74,6 +74,7 @@ from gossamer.training.outer.swarm_scaling import scaled_rate
 from gossamer.training.pooled_tensors import pooled_empty
 from gossamer.training.privacy.randomness import Entropy
 from gossamer.training.privacy.spent import PrivacySpent
+from gossamer.training.replay.budget import token_weight
 from gossamer.training.replay.replay import Replay
 from gossamer.training.serialization import read_safetensors, safetensors_parts
 from gossamer.training.spec.models import HuggingFaceSpec
@@ -183,7 +184,7 @@ class Trainer:
 
     def _objective_of_run(self, entropy: Entropy) -> Objective:
         if not self.spec.privacy:
-            return MeanLoss(self._model, self._runner, self.precision)
+            return MeanLoss(self._model, self._runner, self.precision, token_weight(self.spec.replay_share))
         assert isinstance(self.task, LanguageTask)
         budget = open_budget(self.spec, self.task, self._run)
         return DpSgd(

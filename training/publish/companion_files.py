@@ -1,15 +1,20 @@
 """The files that programs need next to a model's weights: config, tokenizer, templates and license."""
 
+import json
 from collections.abc import Sequence
 from contextlib import ExitStack, closing, suppress
 from pathlib import Path
 
+from msgspec import UNSET
+
 from gossamer.common.errors import GossamerError
+from gossamer.training.chat.sampling import as_ids, generation_settings
 from gossamer.training.models.definition.attachments import CARD, is_attachment
 from gossamer.training.models.definition.pretrained_config import PretrainedError
 from gossamer.training.models.description import differ_only_in_description
 from gossamer.training.models.loading.pretrained_weights import WEIGHTS
 from gossamer.training.models.pretrained import GENERATION_CONFIG, TOKENIZER_CONFIG, Pretrained
+from gossamer.training.models.templates.chat_templates import ChatTemplate
 from gossamer.training.models.tuning.tuned_model import TunedModel
 from gossamer.training.publish.generation_config import generation_config, stop_tokens
 from gossamer.training.publish.history import History, with_history
@@ -38,6 +43,24 @@ def companion_files(
     files |= {name: text.encode() for name, text in texts.items()}
     configs = [name for name in files if name.endswith("config.json")]
     return files | {name: without_paths(files[name].decode()).encode() for name in configs}
+
+
+def includes_base(task: TunedModel) -> bool:
+    """Return whether exported adapters come with their base model. Raises GossamerError.
+
+    If they only name it, transformers takes its tokenizer, template and stop tokens instead of theirs.
+    """
+    if task.spec.name is UNSET:
+        return True
+    base, exported = (
+        task.pretrained,
+        {name: data.decode(errors="replace") for name, data in companion_files(task).items()},
+    )
+    templates = {ChatTemplate.of(each, end=None).text for each in (base.extra_files, exported)}
+    has_new_template = task.chats and not ChatTemplate.of(base.extra_files, end=None).is_own
+    settings = generation_settings(base), json.loads(exported[GENERATION_CONFIG])
+    stops = {frozenset(as_ids(each.get("eos_token_id"))) for each in settings}
+    return has_new_template or len(templates) > 1 or len(stops) > 1 or bool(base.tokens_without_embeddings())
 
 
 def write_companions(weights: Path, task: TunedModel, receipt: Receipt) -> None:

@@ -269,7 +269,7 @@ def _gguf_example(name: str, *, chats: bool) -> str:
 
 def _peft_example(model: HuggingFaceSpec, base: BaseModel) -> str:
     auto = "AutoModelForImageTextToText" if base.is_multimodal else "AutoModelForCausalLM"
-    if model.name is UNSET:
+    if model.name is UNSET or base.is_included:
         example = _WITH_BASE_EXAMPLE if base.is_included else _PEFT_EXAMPLE
         return example.format(auto=auto, base='"PATH/OF/THE/BASE/MODEL"')
     revision = "" if model.revision is UNSET else f', revision="{model.revision}"'

@@ -2,7 +2,8 @@
 
 The directory holds the weights, config, tokenizer, chat template, generation config, license and model card.
 A LoRA run exports either the adapters in peft's format or the full model with the adapters merged in. Adapters name
-a base model on the hub, and come with any other. An earlier export is replaced only once the new one is complete.
+a base model on the hub, and come with any other, or with one whose tokenizer or stop tokens do not suit them.
+An earlier export is replaced only once the new one is complete.
 """
 
 import json
@@ -30,7 +31,7 @@ from gossamer.training.models.loading.adapter_folder import ADAPTER_CONFIG, ADAP
 from gossamer.training.models.tuning.tuned_checkpoint import tuned_config, tuned_layout, tuned_tensors
 from gossamer.training.models.tuning.tuned_model import TunedModel
 from gossamer.training.publish.base_copy import copy_base
-from gossamer.training.publish.companion_files import companion_files
+from gossamer.training.publish.companion_files import companion_files, includes_base
 from gossamer.training.publish.history import History
 from gossamer.training.publish.license import License
 from gossamer.training.publish.local_paths import without_paths
@@ -90,18 +91,18 @@ def write_model(
             why="the base model stores its own head, but its config ties the head to the embeddings, and so would peft",
             fix="export the whole model: gossamer export --merged --out FOLDER",
         )
-    includes_base = adapter and task.spec.name is UNSET and has_base
+    with_base = adapter and has_base and includes_base(task)
     card = replace(card, private_runs=private_runs_in(task, card.private_runs))
     with replacing_folder(folder, receipt.names.__contains__) as staging:
         for name, data in companion_files(task, card.private_runs, history).items():
-            if name != CONFIG or includes_base:
+            if name != CONFIG or with_base:
                 (staging / name).write_bytes(data)
         if adapter:
-            _write_adapter(staging, task, weights, includes_base=includes_base)
+            _write_adapter(staging, task, weights, with_base=with_base)
         else:
             _write_full_model(staging, task, weights, dtype, rounded=rounded)
         base = BaseModel(
-            _base_folder(task), License.of(task.files()).fields, is_multimodal(task.model), includes_base
+            _base_folder(task), License.of(task.files()).fields, is_multimodal(task.model), with_base
         )
         text = write_card(card, task.spec, base, adapter=adapter, chats=task.chats)
         write_text(staging / CARD, text)
@@ -145,13 +146,11 @@ def _base_folder(task: TunedModel) -> Path | None:
     return original_folder(task.pretrained.weights_in(task.folder)[0])
 
 
-def _write_adapter(
-    folder: Path, task: TunedModel, weights: Mapping[str, Tensor], *, includes_base: bool
-) -> None:
+def _write_adapter(folder: Path, task: TunedModel, weights: Mapping[str, Tensor], *, with_base: bool) -> None:
     assert task.spec.lora is not UNSET
     config = lora.adapter_config(task.model, task.spec.lora)
-    config.base_model_name_or_path = OWN_FOLDER if includes_base else task.spec.name or None
-    config.revision = None if task.spec.revision is UNSET else task.spec.revision
+    config.base_model_name_or_path = OWN_FOLDER if with_base else task.spec.name or None
+    config.revision = None if with_base or task.spec.revision is UNSET else task.spec.revision
     config.inference_mode = True
     config.save_pretrained(folder)
     _make_reproducible(folder / ADAPTER_CONFIG)
@@ -166,7 +165,7 @@ def _write_adapter(
         )
     # save_file would hide the cause of a failure, such as a full disk, in an error of its own.
     (folder / ADAPTER_WEIGHTS).write_bytes(save(tensors, metadata={"format": "pt"}))
-    if includes_base:
+    if with_base:
         assert task.folder is not None
         copy_base(task.pretrained.weights_in(task.folder), folder)
 

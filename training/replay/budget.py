@@ -4,19 +4,23 @@ from gossamer.training.spec.run_spec import RunSpec
 
 WEIGHT = 6.0
 """A replayed token counts this many times in the loss, which costs less time than replaying more."""
-TIME_SHARE = 0.1
-"""Writing takes at most this much of the time of a member's steps."""
+STEP_WEIGHT_MAX = 0.75
+"""All replayed tokens together count at most this much of a step's own."""
 AMPLE_TOKENS, AMPLE_TIME_SHARE = 1 << 19, 0.02
-"""Once the pool has this many tokens, it is only this much."""
+"""Writing takes the replay's share of the time of a member's steps, and only this much once the pool is so large."""
 USES = 4
-"""Writing goes on only until an average token is replayed this many times."""
-POOL_TOKENS_MAX = 1 << 23
-POOL_BYTES_PER_TOKEN = 72
+"""A token of an ample pool is replayed this many times. The model would learn a smaller one by heart."""
+POOL_TOKENS_MAX = 1 << 22
+POOL_BYTES_PER_TOKEN = 264
 
 
-def time_factor(share: float, writing_share: float = TIME_SHARE) -> float:
+def token_weight(share: float) -> float:
+    return min(WEIGHT, STEP_WEIGHT_MAX * (1 - share) / share) if share else WEIGHT
+
+
+def time_factor(share: float, writing_share: float | None = None) -> float:
     """Return how many times as long a run takes at most, if it replays this ``share`` of its tokens."""
-    return (1 + writing_share) / (1 - share) if share else 1.0
+    return (1 + (writing_share or share)) / (1 - share) if share else 1.0
 
 
 def tokens_per_step(spec: RunSpec) -> float:
@@ -29,18 +33,18 @@ def disk_bytes(spec: RunSpec) -> int:
 
 
 def _needed(replayed_tokens: float) -> float:
-    return min(replayed_tokens / USES, POOL_TOKENS_MAX)
+    return min(replayed_tokens, max(AMPLE_TOKENS, replayed_tokens / USES), POOL_TOKENS_MAX)
 
 
 def writing_time(
-    training_s: float, writing_s: float, replayed: float, written: int, progress: float
+    share: float, training_s: float, writing_s: float, replayed: float, written: int, progress: float
 ) -> float:
     """Return how long a batch of texts that begins now may take. It is 0 if none is due.
 
-    The arguments are the member's seconds and tokens so far, and the share of the run that is over.
+    After the replay's ``share``, the arguments are the member's seconds and tokens so far, and the run's progress.
     A batch may borrow from the rest of the run, and the next one waits until the steps have repaid that.
     """
     if not progress or written >= _needed(replayed):
         return 0.0
-    allowed_s = training_s * (TIME_SHARE if written < AMPLE_TOKENS else AMPLE_TIME_SHARE)
+    allowed_s = training_s * (share if written < AMPLE_TOKENS else AMPLE_TIME_SHARE)
     return 0.0 if writing_s > allowed_s else max(0.0, allowed_s / progress - writing_s)

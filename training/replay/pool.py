@@ -3,7 +3,6 @@
 Shape suffixes: R sequences, T tokens, K values of a token's targets.
 """
 
-import random
 from collections.abc import Sequence
 from pathlib import Path
 from typing import NamedTuple
@@ -16,7 +15,6 @@ from safetensors.numpy import save
 from gossamer.common.private_file import write_atomically
 from gossamer.training.chat.lockstep import Writing
 from gossamer.training.data.batches.windows import IGNORE_INDEX
-from gossamer.training.replay.targets import LIKELIEST
 from gossamer.training.tokens.dataset import PackedSequences
 from gossamer.training.tokens.packing import rows_of
 
@@ -73,10 +71,11 @@ class Pool:
         write_atomically(self._path(self.batches), save(arrays, {"seconds": repr(seconds)}))
         self.refresh()
 
-    def sample(self, rng: random.Random) -> PackedSequences:
-        """Return one sequence. The pool must have tokens."""
-        (path,) = rng.choices(list(self._files), [each.sequences for each in self._files.values()])
-        row = rng.randrange(self._files[path].sequences)
+    def at(self, number: int) -> PackedSequences:
+        """Return one sequence. None is repeated before all have been used. The pool must have tokens."""
+        row, files = number % self.sequences, iter(self._files)
+        while row >= self._files[path := next(files)].sequences:
+            row -= self._files[path].sequences
         with safe_open(path, "numpy") as file:
             return PackedSequences(*(file.get_slice(name)[row : row + 1] for name in PackedSequences._fields))
 
@@ -87,10 +86,11 @@ class Pool:
 def _packed(writings: Sequence[Writing], context: int) -> dict[str, np.ndarray]:
     lengths = np.array([each.read for each in writings])
     row_of = rows_of(lengths, context)
+    row_of = np.random.default_rng(0).permutation(row_of.max() + 1)[row_of]  # Packing sorts by length.
     used_R = np.zeros(row_of.max() + 1, np.int64)
     tokens_RT = np.zeros((len(used_R), context), np.int32)
     positions_RT = np.zeros_like(tokens_RT)
-    targets_RTK = np.full((*tokens_RT.shape, 2 * LIKELIEST), IGNORE_INDEX, np.float32)
+    targets_RTK = np.full((*tokens_RT.shape, len(writings[0].targets[0])), IGNORE_INDEX, np.float32)
     for writing, row, length in zip(writings, row_of, lengths, strict=True):
         start, end = used_R[row], used_R[row] + length
         tokens_RT[row, start:end] = writing.tokens[:length]

@@ -1,7 +1,6 @@
 """A trainer's replay. Its sequences come on top of a step's own, and count in neither its loss nor its tokens."""
 
 import math
-import random
 import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
@@ -29,7 +28,7 @@ class Replay:
         self._tokens_per_step = tokens_per_step(spec)
         self.pool = Pool(folder)
         self._writer = Writer(tuned, self.pool, math.ceil(self._tokens_per_step), seed, clock, start)
-        self._seed = seed
+        self._share = spec.replay_share
         self._clock = clock
         self._passes: Iterator[None] | None = None
         self._stepped_s: float | None = None
@@ -45,8 +44,7 @@ class Replay:
         self.pool.refresh()
         per_step = self._tokens_per_step * self.pool.sequences / max(1, self.pool.tokens)
         before, after = (math.ceil(at * per_step) for at in (step, step + 1))
-        rng = random.Random(b"%b%d" % (self._seed, step))
-        return [self.pool.sample(rng) for _ in range(after - before)]
+        return [self.pool.at(number) for number in range(before, after)]
 
     def write(self, steps: int, progress: float, should_suspend: Callable[[], bool]) -> bool:
         """Write what is due after this member's ``steps``. Call it before each step, until it returns True."""
@@ -63,6 +61,8 @@ class Replay:
         self._steps_s = sorted([*self._steps_s, self._clock() - self._stepped_s])[:2]
         if len(self._steps_s) < 2:
             return None
-        training_s, replayed = steps * self._steps_s[0], steps * self._tokens_per_step
-        seconds = writing_time(training_s, self.pool.seconds, replayed, self.pool.tokens, progress)
+        training_s, replayed = steps * self._steps_s[0], (steps + 1) * self._tokens_per_step
+        seconds = writing_time(
+            self._share, training_s, self.pool.seconds, replayed, self.pool.tokens, progress
+        )
         return self._writer.passes(seconds) if seconds else None

@@ -6,13 +6,13 @@ Unlike sampled targets, they give no gradient until the model changes. Shape suf
 import torch
 from torch import Tensor
 
-LIKELIEST = 8
+LIKELIEST = 32
 REST_MIN = 1e-3
 """Is added to the probability of all other tokens, which rounding would otherwise dominate."""
 
 
 def likeliest(logits_NV: Tensor, _points: Tensor) -> Tensor:
-    return torch.cat(logits_NV.softmax(1).topk(LIKELIEST)[::-1], 1)
+    return torch.cat(logits_NV.softmax(1).topk(min(LIKELIEST, logits_NV.shape[1]))[::-1], 1)
 
 
 def summed_divergence(logits_NV: Tensor, targets: Tensor) -> Tensor:

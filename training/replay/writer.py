@@ -18,7 +18,8 @@ from gossamer.training.replay.pool import Pool
 from gossamer.training.replay.scripts import Chats, Texts
 from gossamer.training.replay.targets import likeliest
 
-TEXTS_ON_CPU = 16
+TEXTS_ON_CPU, TOKENS_ON_CPU = 64, 1 << 14
+"""A CPU writes this many texts at once, or fewer long ones."""
 TEXT_TOKENS_MIN, LENGTH_MAX = 56, 1024
 """With the number of texts, the second bounds the key-value cache."""
 
@@ -84,7 +85,8 @@ class Writer:
             Decoder(self._model()),
             min(wanted, LENGTH_MAX, self._tuned.spec.context),
         )
-        fitting = TEXTS_ON_CPU if decoder.device.type == "cpu" else decoder.rows_in_memory(length)
+        on_cpu = min(TEXTS_ON_CPU, TOKENS_ON_CPU // length)
+        fitting = on_cpu if decoder.device.type == "cpu" else decoder.rows_in_memory(length)
         self._texts = min(self._texts_max, fitting)
         scripts = self._scripts.sample(self._texts, rng)
         texts = Lockstep(decoder, scripts, self._scripts.sampling, rng.getrandbits(63), likeliest)

@@ -35,7 +35,9 @@ ROWS_PER_RANK = 64
 
 STEP_TOKENS_MAX = 1 << 15
 
-REPLAY_SHARE = 0.1
+REPLAY_SHARE, SHORT_STEP_REPLAY_SHARE = 0.1, 0.2
+SHORT_STEP_TOKENS = 1024
+"""A tenth of so short a step is too little text to keep the model."""
 
 SHARDED_RATE = 3e-4
 """A swarm that sends signs gains from a higher rate, and one machine does as well with it."""
@@ -63,7 +65,7 @@ class AdapterPretraining:
     def applied_to(self, spec: RunSpec) -> RunSpec:
         """Turn a fine-tune into continued pretraining. Until it is ``sized``, its steps are short enough to time."""
         sized = self.sized(with_pretraining_held_out(spec, for_gpus=self.for_gpus), self.usual_tokens)
-        return replace(sized, train=spec.train, data=replace(sized.data, replay=REPLAY_SHARE))
+        return replace(sized, train=spec.train)
 
     def sized(self, spec: RunSpec, tokens: float) -> RunSpec:
         """Return ``spec`` with the adapters and the step size for a run of ``tokens``. Its steps stay as they are."""
@@ -72,13 +74,16 @@ class AdapterPretraining:
         if self.for_gpus and self._values(lora) >= SHARDED_VALUES_MIN:
             outer, rate = replace(outer, wire="sign", shards=SHARDS), SHARDED_RATE
         assert isinstance(spec.model, HuggingFaceSpec)
+        step_tokens = self._step_tokens(tokens)
+        share = SHORT_STEP_REPLAY_SHARE if step_tokens <= SHORT_STEP_TOKENS else REPLAY_SHARE
         spec = replace(
             spec,
+            data=replace(spec.data, replay=share),
             model=replace(spec.model, lora=lora),
             optimizer=replace(spec.optimizer, learning_rate=rate),
             outer=outer,
         )
-        return with_step_size(spec, self._step_tokens(tokens), tokens)
+        return with_step_size(spec, step_tokens, tokens)
 
     def _adapters(self, rank: int) -> LoraSpec:
         rows = self.frequent_ids[: min(ROWS_PER_RANK * rank, ROWS_MAX)]

@@ -72,11 +72,18 @@ class DividedText:
     facts: AddedText
 
 
-def with_new_text_first(
-    spec: RunSpec, past: RunSpec, stored: DataLocation, pretrained: Pretrained, runs_folder: Path
+def with_earlier_split(
+    spec: RunSpec,
+    past: RunSpec,
+    stored: DataLocation,
+    pretrained: Pretrained | None,
+    runs_folder: Path,
+    *,
+    new_first: bool,
 ) -> DividedText | None:
     """Divide the records that wait for ``spec``, given the data that is ``stored`` for the run ``past``.
 
+    What that held out stays so. With ``new_first``, the new text is a source of its own.
     Returns None if the two have nothing in common. Raises GossamerError.
     """
     assert spec.shared_data is not None
@@ -88,7 +95,7 @@ def with_new_text_first(
         sizes = write_parts(records, earlier.divide, Path(scratch))
         if not (sizes["earlier"] or sizes["held out"] or sizes["withheld"]):
             return None
-        is_mixed = sizes["new"] >= NEW_BYTES_MIN and sizes["earlier"] > 0
+        is_mixed = new_first and sizes["new"] >= NEW_BYTES_MIN and sizes["earlier"] > 0
         folders = [Path(scratch, NEW), Path(scratch, EARLIER)]
         if not is_mixed:
             _join(folders[0], into=folders[1])
@@ -167,7 +174,7 @@ def _join(folder: Path, *, into: Path) -> None:
 
 
 def pinned(
-    folder: Path, spec: RunSpec, pretrained: Pretrained, runs_folder: Path
+    folder: Path, spec: RunSpec, pretrained: Pretrained | None, runs_folder: Path
 ) -> tuple[SharedDataSpec, DataSummary]:
     plain = bool(spec.shared_data and spec.shared_data.plain_completions)
     location = DataLocation(folder, may_shard=True, plain_completions=plain)

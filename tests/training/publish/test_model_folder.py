@@ -9,6 +9,7 @@ import pytest
 import torch
 import transformers
 import yaml
+from msgspec.structs import replace
 from safetensors.torch import load_file
 
 from gossamer.common.errors import GossamerError
@@ -233,3 +234,17 @@ def test_an_export_does_not_replace_a_base_model_that_is_hard_linked(tmp_path: P
         with pytest.raises(ModelFolderError, match="started from"):
             check_not_overwritten(out, [linked])
     check_not_overwritten(tmp_path / "other", [linked])
+
+
+@pytest.mark.parametrize("chat", ["", CHATML], ids=["new template", "unchanged"])
+def test_adapters_of_a_hub_model_load_with_their_own_files(tmp_path: Path, chats: Path, chat: str) -> None:
+    save_model(tmp_path / "model", "llama", chat=chat)
+    task, weights = trained_task(tmp_path / "model", chats, LORA)
+    task.spec = replace(task.spec, name="maker/model")
+    folder = write_model(tmp_path / "tuned", task, weights, merged=False, card=CARD).folder
+    named = json.loads((folder / "adapter_config.json").read_text())["base_model_name_or_path"]
+    assert (named == "maker/model", (folder / "config.json").exists()) == (bool(chat), not chat)
+    if not chat:
+        answer = transformers.pipeline("text-generation", str(folder))
+        assert "Assistant:" in answer.tokenizer.chat_template
+        assert answer.model.peft_config

@@ -21,6 +21,7 @@ from gossamer.training.chat.decoding import Decoder, without_adapters
 from gossamer.training.chat.prompts import ChatFormat
 from gossamer.training.data.batches.windows import IGNORE_INDEX
 from gossamer.training.data.loading.location import DataLocation
+from gossamer.training.inner.execution import completed
 from gossamer.training.inner.trainer import Trainer
 from gossamer.training.models.pretrained import Pretrained
 from gossamer.training.replay import budget
@@ -135,7 +136,7 @@ def test_writing_takes_at_most_a_tenth_of_the_run(folder, steps):
 def test_a_long_run_writes_for_a_fiftieth_of_its_time_and_stays_within_its_disk(batch_tokens, is_filled):
     step_s, batch_s, steps, writing_s, written = 14.0, 45.0, 30_000, 0.0, 0
     for step in range(1, steps):
-        allowed_s = budget.writing_time(step * step_s, writing_s, step * 3640, written, step / steps)
+        allowed_s = budget.writing_time(0.1, step * step_s, writing_s, step * 3640, written, step / steps)
         if seconds := min(batch_s, allowed_s):
             writing_s, written = writing_s + seconds, written + batch_tokens
         assert writing_s <= step * step_s / 10 + batch_s
@@ -205,9 +206,13 @@ def test_the_writer_is_the_untrained_model_whatever_the_adapters_have_learned(fo
     assert all(each.requires_grad for name, each in model.named_parameters() if "lora_" in name)
 
 
+def batch_of(trainer, sequence):
+    return completed(trainer.task.as_batch(sequence), trainer.task.model, trainer.device)
+
+
 def gradient_of(trainer, sequence):
     trainer._gradient.zero_()
-    trainer._objective.backward(trainer.task.as_batch(sequence), torch.tensor(1.0))
+    trainer._objective.backward(batch_of(trainer, sequence), torch.tensor(1.0))
     return trainer._gradient.clone()
 
 
@@ -215,7 +220,7 @@ def test_only_a_model_that_has_changed_gets_a_gradient(folder, monkeypatch):
     run = Run(folder)
     trainer, untrained = run.trainer, run.trainer.read()
     run.take(3)
-    sequence = trainer.replay.pool.sample(random.Random(0))
+    sequence = trainer.replay.pool.at(0)
     changed = gradient_of(trainer, sequence)
     monkeypatch.setattr("gossamer.training.inner.loss.chunk_tokens", lambda *_, **__: 4)
     assert relative_error(gradient_of(trainer, sequence), changed) < 1e-3
@@ -235,7 +240,7 @@ def test_the_loss_is_the_divergence_with_the_unlikely_tokens_as_one():
 @pytest.mark.parametrize(("per_step", "length"), [(2, 5), (7, 7)])
 def test_sequences_are_as_long_as_a_step_s_share_or_the_longest_text(tmp_path, per_step, length):
     add_text(pool := Pool(tmp_path), per_step)
-    tokens, positions, targets = pool.sample(random.Random(0))
+    tokens, positions, targets = pool.at(0)
     assert tokens.tolist() == [[1, 2, 3, 4, 5, 0, 0][:length]]
     assert positions.tolist() == [[0, 1, 2, 3, 4, 0, 1][:length]]
     assert np.flatnonzero(targets[0, :, 0] != IGNORE_INDEX).tolist() == [3, 4]
@@ -305,7 +310,7 @@ def test_a_base_model_replays_plain_text_and_has_no_chat_check(tmp_path):
     run = Run(tmp_path)
     run.take(3)
     tokenizer = Pretrained.read(tmp_path / "base").open_tokenizer()
-    assert "User:" not in tokenizer.decode(run.trainer.replay.pool.sample(random.Random(0)).tokens[0])
+    assert "User:" not in tokenizer.decode(run.trainer.replay.pool.at(0).tokens[0])
     assert run.trainer.scorer.with_scores(run.weights).chat is None
 
 
@@ -346,7 +351,7 @@ def test_a_run_from_adapters_replays_the_model_with_them(folder):
     tuned = replace(continued, model=replace(run.spec.model, lora=replace(run.spec.lora, from_adapter=True)))
     start = replayed_start(tuned, trainer.layout, folder)
     list(Writer(trainer.task, pool := Pool(folder / "pool"), 8, b"a", lambda: 0.0, start).passes(1.0))
-    inputs, targets = trainer.task.as_batch(pool.sample(random.Random(0)))
+    inputs, targets = batch_of(trainer, pool.at(0))
 
     def divergence():
         with torch.no_grad():
@@ -355,3 +360,12 @@ def test_a_run_from_adapters_replays_the_model_with_them(folder):
     from_base = divergence()
     trainer.write(flat)
     assert abs(divergence()) < 0.01 * from_base
+
+
+def test_a_small_pool_is_not_repeated(folder):
+    run, seen = Run(folder, steps=12, replay=0.2), []
+    for step in range(12):
+        run.take(1)
+        seen += [each.tokens.tobytes() for each in run.trainer.replay.sequences(step)]
+    assert len(set(seen)) == len(seen) > 5
+    assert budget.writing_time(0.2, 100.0, 0.0, 9000, 8000, 0.5) > 0

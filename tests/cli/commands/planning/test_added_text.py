@@ -113,3 +113,19 @@ def test_a_members_own_new_text_comes_first_after_a_whole_epoch(gossamer, home, 
     assert set() < run.read(0.3) <= set(NEW)
     assert run.held_out() == held
     assert not run.read(2) & held
+
+
+def test_changed_conversations_keep_their_split(gossamer, home):
+    def write_chats(numbers):
+        chats = (json.dumps({"prompt": "which?", "completion": f"[{each}]"}) + "\n" for each in numbers)
+        write("text/chats.jsonl", "".join(chats))
+
+    write_chats(OLD)
+    done = gossamer("train", "new", "first.toml", "--model=model", "--lora", "--data=text", "--share-data")
+    assert done.code == ExitCode.OK, done.err
+    held = started(home, "first.toml", epochs=1).held_out()
+    write_chats([*OLD[::2], *NEW])
+    continued(gossamer, "more.toml", "--data=text", "--share-data")
+    run = started(home, "more.toml")
+    assert set() < run.held_out() & set(OLD) <= held
+    assert not run.read(2) & held

@@ -71,8 +71,8 @@ def test_the_plan_says_what_is_trained_and_that_a_base_model_will_not_chat(gossa
     rows = shown_rows(gossamer, "--share-data")
     assert "rank 16" in rows["trains"]
     assert "100% of the text" in rows["trains"]
-    assert rows["replay"].startswith("10% of the tokens rehearse texts")
-    assert "up to 22%" in rows["replay"]
+    assert rows["replay"].startswith("20% of the tokens rehearse texts")
+    assert "up to 50%" in rows["replay"]
     assert rows["chat"].startswith("no: ")
     assert "note" not in rows
     assert {"time", "needs", "traffic", "text"} <= rows.keys()
@@ -81,10 +81,10 @@ def test_the_plan_says_what_is_trained_and_that_a_base_model_will_not_chat(gossa
 def test_an_instruct_model_replays_its_chats_and_answers_the_founder_s_questions(gossamer):
     save_model(Path("model"), "llama", chat=CHATML)
     rows = shown_rows(gossamer, "--question=Sut wyt ti?", '--question=Beth yw "dafad"?')
-    assert rows["replay"].startswith("10% of the tokens rehearse chats")
+    assert rows["replay"].startswith("20% of the tokens rehearse chats")
     assert not {"chat", "forgets"} & rows.keys()
     spec = load_run_spec(Path("shown.toml"))
-    assert (spec.replay_share, spec.questions) == (0.1, ("Sut wyt ti?", 'Beth yw "dafad"?'))
+    assert (spec.replay_share, spec.questions) == (0.2, ("Sut wyt ti?", 'Beth yw "dafad"?'))
     assert gossamer("train", "new", "long.toml", *INPUTS, f"--question={'?' * 501}").code == ExitCode.USAGE
 
 

@@ -13,6 +13,7 @@ from gossamer.netsim.world import moving
 from gossamer.netsim.world.crash_injection import at_operation
 from gossamer.netsim.world.queries import global_weights_of, have_one_model, unmerged_tokens_of
 from gossamer.netsim.world.signer import machine_peer
+from gossamer.node.changes import carrying
 from gossamer.node.changes.carrying import Carrier
 from gossamer.node.home.hours import Hours
 from gossamer.node.peers.stewards import appoint, notice_of, post_notice
@@ -213,7 +214,7 @@ def test_members_keep_their_standing_and_a_block_holds():
     run(script, 4, checked=False)
 
 
-def test_the_earlier_of_two_conflicting_changes_wins_everywhere():
+def test_the_earlier_of_two_conflicting_changes_wins_everywhere_and_keeps_the_steps_of_the_other(monkeypatch):
     async def script(world):
         founder, _, steward, _ = await found_together(world)
         appoint(founder.contact.stewardship, steward.contact.local)
@@ -224,9 +225,25 @@ def test_the_earlier_of_two_conflicting_changes_wins_everywhere():
         first = await moving.change(steward, lambda spec: with_steps(spec, 5000))
         second = await moving.change(founder, lambda spec: with_steps(spec, 7000))
         await until(lambda: [each.spec for each in world.machines] == [second, second, first, first])
+        losers = await nodes_in(world, second, 0, 1)
+        await merges(losers, 8)
+        assert (trained := merged_tokens(losers[0], losers[0])) > 0
         world.network.heal([cut])
-        await merges(await nodes_in(world, first, 0, 1, 2, 3), 2)
+        nodes = await nodes_in(world, first, 0, 1, 2, 3)
+        await merges(nodes, 2)
+        assert merged_tokens(nodes[0], nodes[3]) > trained
+        assert 0 < min(shares) <= max(shares) < 1
 
+    def merged_tokens(member, judge):
+        return sum(each.tokens for each in head(judge).work if each.peer == member.contact.local)
+
+    def branch_lead(*arguments, plain=carrying.branch_lead):
+        lead, share = plain(*arguments)
+        shares.extend([share] if lead else [])
+        return lead, share
+
+    shares = []
+    monkeypatch.setattr(carrying, "branch_lead", branch_lead)
     run(script, 4, checked=False)
 
 
