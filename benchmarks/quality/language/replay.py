@@ -104,7 +104,7 @@ class Trial:
         self.spec = trio.run(spec_based_on, planned, self._folder)
         self.untrained = self.trainer(self.spec)
 
-    def trainer(self, spec: RunSpec, dtype: BaseDtype = "fp32") -> Trainer:
+    def trainer(self, spec: RunSpec, dtype: BaseDtype = "fp32", plan: MemoryPlan | None = None) -> Trainer:
         task = LanguageTask(
             spec,
             Pretrained.read(self._folder).for_run(spec.model),
@@ -115,15 +115,15 @@ class Trial:
             folder=self._folder,
             frozen=FrozenBase(dtype),
         )
-        plan = (
-            MemoryPlan(dtype, "bf16", rows=4, has_frozen_base=True, device="cpu") if dtype == "bf16" else None
-        )
         return Trainer(spec, task, plan, run=b"%d" % spec.seed, peer="")
 
     def trained(self, dtype: BaseDtype, *, has_replay: bool) -> Trainer:
         spec = replace(self.spec, train=replace(self.spec.train, batch=STEP_TOKENS // CONTEXT))
         spec = spec if has_replay else replace(spec, data=replace(spec.data, replay=UNSET))
-        trainer, began_s = self.trainer(spec, dtype), time.process_time()
+        plan = (
+            MemoryPlan(dtype, "bf16", rows=4, has_frozen_base=True, device="cpu") if dtype == "bf16" else None
+        )
+        trainer, began_s = self.trainer(spec, dtype, plan), time.process_time()
         assert isinstance(trainer.task, LanguageTask)
         with tempfile.TemporaryDirectory() as folder:
             replay = Replay(spec, trainer.task, Path(folder), b"%d" % spec.seed, time.process_time)
