@@ -23,7 +23,7 @@ function Install-Gossamer($source, $version) {
         throw 'Smart App Control blocks Python, which is not signed. Use another PC, or turn it off in Windows Security > App & browser control. Windows may not let you turn it on again.'
     }
     $work = (New-Item -ItemType Directory (Join-Path ([IO.Path]::GetTempPath()) ([IO.Path]::GetRandomFileName()))).FullName
-    $before = Get-Item env:UV_*
+    $before, $ProgressPreference = @(Get-Item env:UV_*), 'SilentlyContinue'
     try {
         Remove-Item env:UV_*MANAGED_PYTHON, env:UV_PYTHON_PREFERENCE*, env:UV_PYTHON_DOWNLOADS*, env:UV_WORKING_DIR*
         $env:UV_PYTHON_INSTALL_DIR = Join-Path $root 'python'
