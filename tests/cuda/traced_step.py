@@ -162,8 +162,7 @@ def main(size_gb=24):
         assert trainer.compilation.is_on
         trainer.step = EARLY_REFRESHES
         trainer._resume_optimizer()
-        graphs = getattr(trainer, "graphs", None)
-        if graphs and graphs.is_on:
+        if (graphs := trainer.graphs).is_on:
             trainer.run_slice(1)
             with (recorded := Kernels(0, 0)).counting(trainer):
                 trainer.run_slice(1)

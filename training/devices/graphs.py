@@ -80,7 +80,7 @@ class Graphs:
         had_pool, self._pool = self._pool is not None, None
         self._replays.clear()
         self._buffers.clear()
-        if had_pool:
+        if had_pool or self.is_on:  # An ordinary pass has left its memory in the cache of the graphs' stream.
             torch.cuda.empty_cache()
         return had_pool
 

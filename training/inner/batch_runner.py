@@ -98,14 +98,13 @@ class BatchRunner:
 
         def switch(is_on: bool) -> None:
             """The plain passes need the memory of the graphs."""
+            self.graphs.release()
             self.graphs.is_on = is_on
             if is_on:
                 trial.trace()
-            else:
-                self.graphs.release()
 
         def check() -> str | None:
-            switch(True)
+            switch(True)  # These passes are ordinary ones, and the next are recorded.
             return trial.disagreement(switch, has_same_kernels=True)
 
         self._context = context

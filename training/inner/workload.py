@@ -92,7 +92,10 @@ class Workload:
     activations: LayerActivations
     fused_activations: LayerActivations | None = None
     """The same with ``training.models.fused_layers``."""
-    suits_bf16_stream: bool = False
+    reduced: int = 0
+    """The values that the adapters of a layer save for each token."""
+    is_like_llama: bool = False
+    """True for the plainest architectures, which suit all fast paths."""
     width: int
     heads: int
     vocabulary: int
@@ -142,15 +145,19 @@ def workload_of(spec: RunSpec, config: str | None = None) -> Workload | None:
     whitened = _whitened_matrices(skeleton, model) if isinstance(spec.optimizer, WhitenedSpec) else []
     can_move_state = isinstance(spec.optimizer, AdamWSpec | WhitenedSpec) and not spec.one_byte
     trained_rows = len(model.lora.row_ids) + len(model.lora.train_tokens or ()) if model.lora else 0
+    adapted = (
+        lora.trained_matrices(skeleton, model.lora, freeze_towers=model.freeze_towers) if model.lora else ()
+    )
     return replace(
         work,
+        reduced=sum(shape[1] for side, shape in adapted if side == "B") // max(1, len(work.layers)),
         orthogonalized=_muon_matrices(skeleton, model) if uses_muon else (),
         trained=trained,
         extra_state=extra_state(whitened),
         record_gradients=record_gradient_values(trained, spec.train.batch) if spec.privacy else 0,
         state_share=min(1.0, _state_values(whitened, trained, STATE_RANGES) / (2 * trained)),
         trained_head_values=trained_rows * info.width,
-        suits_bf16_stream=not model.lora and suits_bf16_stream(skeleton),
+        is_like_llama=suits_bf16_stream(skeleton),
         batch=spec.train.batch,
         accumulate=accumulate,
         # With differential privacy, the loss scale of fp16 would depend on the records.
@@ -301,13 +308,15 @@ def _activations(
         fused += mlp.up_proj.in_features + 2 * mlp.up_proj.out_features
         widest = max(widest, mlp.up_proj.out_features)
     in_mlps = {module for mlp in mlps for module in mlp.modules()}
+    sizes = {path: each.out_features for path, each in layer.named_modules() if isinstance(each, nn.Linear)}
     for path, module in layer.named_modules():
         weight = getattr(module, "weight", None)
         if module in in_mlps:
             continue
         if type(module).__name__.endswith("Norm"):
             size = width if weight is None else weight.numel()
-            size = size if size * heads > 4 * width else size * heads  # Small ones apply to each head.
+            if size * heads <= 4 * width:  # Small ones apply to each head.
+                size = sizes.get(path.replace("k_norm", "k_proj"), size * heads)
             if is_fused and fused_layers.is_rms_norm(module):
                 fused += size
             else:

@@ -36,7 +36,7 @@ from gossamer.training.spec.run_spec import RunSpec
 
 KEPT = Path("benchmarks/results/language-swarms.jsonl")
 REAL_MODEL = MODELS["Qwen3-8B"]
-REAL_TOKENS_PER_S = 4700
+REAL_TOKENS_PER_S = 4960
 """The estimate for an RTX 4090, with the time of the replay."""
 ALONE_S = USUAL_TOKENS / REAL_TOKENS_PER_S
 

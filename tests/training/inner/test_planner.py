@@ -154,8 +154,8 @@ def test_low_memory_uses_micro_batches_then_checkpointing() -> None:
     assert seen == [(16, False), (8, False), (2, False), (1, True)]
 
 
-@pytest.mark.parametrize("memory_gib", [19, 20, 21])
-def test_only_as_many_layers_are_checkpointed_as_memory_requires(memory_gib: int) -> None:
+@pytest.mark.parametrize("memory_gib", [19, 19.5, 20])
+def test_only_as_many_layers_are_checkpointed_as_memory_requires(memory_gib: float) -> None:
     machine, work = card(memory_gib), replace(adapted("8B"), context=1024, movable_state=0)
     fit = plan(machine, work)
     one_more = replace(fit, stored_layers=fit.stored_layers + 1)

@@ -71,7 +71,7 @@ def test_a_repair_lowers_the_rate_and_resets_the_momentum(spec: RunSpec, make_tr
 
 def loss_on(trainer: Trainer, step: int) -> float:
     """Return the loss of the live weights on the batch of ``step``."""
-    inputs, targets = trainer.task.batch(step)
+    inputs, targets = (each.to(trainer.device) for each in trainer.task.batch(step))
     with torch.no_grad():
         return F.cross_entropy(trainer.task.model(inputs).flatten(0, -2), targets.flatten()).item()
 

@@ -107,7 +107,11 @@ def host_memory_needed(workload: Workload, plan: MemoryPlan) -> int:
 
 
 def has_bf16_stream(workload: Workload, plan: MemoryPlan) -> bool:
-    return workload.suits_bf16_stream and plan.fast_paths and plan.autocast == "bf16"
+    return not workload.frozen and _has_all_fast_paths(workload, plan)
+
+
+def _has_all_fast_paths(workload: Workload, plan: MemoryPlan) -> bool:
+    return workload.is_like_llama and plan.fast_paths and plan.autocast == "bf16"
 
 
 def has_half_adapters(workload: Workload, plan: MemoryPlan) -> bool:
@@ -229,7 +233,15 @@ def _layer_bytes_per_token(
     output_bytes = 2 if plan.autocast else _stored_bytes(plan)
     norm_bytes = 4 if workload.frozen else 8
     saved = input_bytes * values.inputs + output_bytes * values.outputs + norm_bytes * values.fp32
-    if workload.pretrained:
+    if (
+        workload.frozen
+        and machine.device == "cuda"
+        and _has_all_fast_paths(workload, plan)
+        and not plan.stream_from
+    ):
+        # FlashAttention and FlexAttention repeat no keys or values, and their output is the next layer's input.
+        saved += output_bytes * (workload.reduced - 2 * workload.width)
+    elif workload.pretrained:
         saved += output_bytes * workload.context  # The mask that separates documents.
     temporary = TEMPORARY_BYTES * values.widest
     if machine.device == "cuda" and not (machine.fast_bf16 or plan.autocast) and output_bytes == 2:

@@ -164,7 +164,7 @@ def attention_by_document(
         is_causal = length <= (documents.window or length)
         mask = None if is_causal else _visible(length, documents.window).to(query.device)
         outputs.append(_attend(*parts, attn_mask=mask, is_causal=is_causal, scale=scale, enable_gqa=True))
-    return torch.cat(outputs)
+    return torch.cat(outputs) if len(outputs) > 1 else outputs[0]
 
 
 def kernels_for(device: torch.device, dtype: torch.dtype = torch.bfloat16) -> list[Kernel]:
