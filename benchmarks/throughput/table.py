@@ -15,6 +15,7 @@ from typing import Any, NamedTuple
 from benchmarks.memory import cards
 from benchmarks.memory.models import MODELS, continued_pretraining_spec, spec_of, workload_for
 from benchmarks.sim.experiments import as_markdown, replace_section
+from benchmarks.throughput import headlines
 from benchmarks.throughput.pretraining_estimate import SizedRun
 from benchmarks.throughput.roofline import RTX_3060, RTX_4090
 from gossamer.node.base.footprints import training_footprint
@@ -37,6 +38,7 @@ from gossamer.training.spec.sizes import size_text
 
 COMMAND = "python -m benchmarks.throughput.table"
 DOCS = Path(__file__).parents[2] / "docs"
+README = DOCS.with_name("README.md")
 HEADER = ["Job", "Card", "Model", "GPU memory", "Tokens/s", "Time", "Basis"]
 CARDS_GB = (6, 8, 12, 16, 24)
 MACS_GB = (8, 16, 24, 32, 48, 64)
@@ -61,7 +63,7 @@ class Measured(NamedTuple):
         return [card, self.form, f"{self.peak_gib:.1f} GiB", speed, "", basis]
 
 
-OURS = Measured("8 bits, compiled, 34 layers checkpointed", 15, 12.7, 3865, 3691, 4057)
+OURS = Measured("8 bits, compiled, 34 layers checkpointed, no graphs", 15, 12.7, 3865, 3691, 4057)
 FASTEST_OTHER = Measured("**Unsloth**, 8 bits", 23, 22.0, 5211, 4471, 6245)
 H200 = Rates(2 * 2048 * 12_288 * 4096 / 261e-6, 4.3e12, 21e-6, 20e9, {"int8": 261 / (193 + 15)})
 """Its measured rates, apart from that of the bus."""
@@ -218,14 +220,17 @@ def table() -> str:
 
 
 def updated_pages() -> dict[Path, str]:
-    sections = {
-        DOCS / "RESULTS.md": ("speeds", table()),
-        DOCS / "HARDWARE.md": ("cards", as_markdown(cards.rows())),
-    }
-    return {
-        page: replace_section(page.read_text("utf-8"), name, part, by=COMMAND)
-        for page, (name, part) in sections.items()
-    }
+    rival = FASTEST_OTHER.tokens_per_s
+    sections = [
+        (DOCS / "RESULTS.md", "speeds", table()),
+        (DOCS / "HARDWARE.md", "cards", as_markdown(cards.rows())),
+        (README, "evidence", headlines.evidence(OURS.tokens_per_s, rival, estimate_for_h200())),
+        (README, "renting", headlines.renting(TEACHING.duration_s / 3600, USUAL_TOKENS / rival / 3600)),
+    ]
+    pages = {page: page.read_text("utf-8") for page, _, _ in sections}
+    for page, name, part in sections:
+        pages[page] = replace_section(pages[page], name, part, by=COMMAND)
+    return pages
 
 
 if __name__ == "__main__":

@@ -381,7 +381,7 @@ class NodeConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
         bool,
         _about(
             "Train Hugging Face models with faster versions of some layers, each of which is checked at startup,"
-            " and generate text with a CUDA graph. Turn it off if a check crashes on your GPU."
+            " and train and generate with CUDA graphs. Turn it off if a check crashes on your GPU."
         ),
     ] = True
     compile: Annotated[

@@ -5,7 +5,7 @@ import re
 import pytest
 
 from benchmarks.quality.pretraining import swarms as pretraining_swarms
-from benchmarks.throughput import table
+from benchmarks.throughput import headlines, table
 from benchmarks.throughput.pretraining_estimate import SizedRun, estimate_over_trace
 from benchmarks.throughput.roofline import RTX_4090
 
@@ -31,6 +31,7 @@ def test_the_readme_divides_the_worth_by_the_measured_lead_of_the_fastest_other_
     lead = table.FASTEST_OTHER.tokens_per_s / table.OURS.tokens_per_s
     row = re.search(r"\| \*\*([\d.]+)\*\* \| \*\*([\d.]+)\*\* \| ([\d.]+) and ([\d.]+) \(Unsloth\)", README)
     four, sixteen, *against = map(float, row.groups())
+    assert [four, sixteen] == list(headlines.WORTHS.values())
     assert against == pytest.approx([four / lead, sixteen / lead], abs=0.05)
 
 
