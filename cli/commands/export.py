@@ -312,6 +312,7 @@ def _export_stored(common: CommandContext, request: Export, run: PastRun, reason
     text = f"{reason}: exporting {run.spec.name} from disk"
     if run.own_step and not run.spec.is_custom:
         text += f", where this node reached step {min(run.own_step, total):,} of {total:,}"
+        text += " since the last change of plan" * bool(run.spec.follows)
     common.err().print(text, soft_wrap=True)
     with home.translate_errors():
         plain_completions = data_settings(home.config_file).plain_completions

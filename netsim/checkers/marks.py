@@ -81,6 +81,7 @@ class Marks(BaseChecker):
         """The machines whose offer to a round was fixed before that round became the last, and its parent."""
         self._brought = registry.taken_by()
         """The steps that members have brought into a later plan, which the change may have kept from a merge."""
+        self._brought_branches = registry.taken_by()
         self._due = registry.taken_by()
         self._summary: dict[str, float] = {}
 
@@ -121,10 +122,7 @@ class Marks(BaseChecker):
         start = self._adopted[machine.number] = self._registry.found_in(trainer_of(node).learner.read())
         left_out = self._registry.taken_by(machine.number) & ~start
         self._brought |= left_out
-        if (
-            node.spec.distrusts_branches
-        ):  # Strangers may drop any branch, and give a brought one little weight.
-            self._excused["dropped"] |= left_out & self._merged
+        self._brought_branches |= left_out & self._merged
         self._merged &= ~left_out
         if before and is_undone(before, node.spec):
             self._excused["rejected"] |= left_out
@@ -219,6 +217,8 @@ class Marks(BaseChecker):
         if node.mode.schedule.is_final(record.point):
             self._note_end(machine, adoption)
         self._erased[machine.number] = self._missing(machine, node)
+        # A brought branch is scaled down, so compression may leave its marks in the member's own weights.
+        self._excused["dropped"] |= self._brought_branches & self._unmerged(machine)
 
     def _rejected_in(self, record: MergeRecord) -> list[MachineView]:
         verdicts = record.review.verdicts if record.review else ()

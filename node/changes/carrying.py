@@ -14,6 +14,7 @@ from gossamer.gossip.blobs.store import BlobStore
 from gossamer.gossip.disk import Disk
 from gossamer.gossip.merge.messages import MergeRecord
 from gossamer.gossip.merge.rules.record import included_members
+from gossamer.gossip.merge.rules.work import work_of
 from gossamer.gossip.messages import BlobRef
 from gossamer.node.curve.history import CURVE_FILE
 from gossamer.node.curve.storage import best_path
@@ -130,7 +131,7 @@ class Carrier:
         if base is None and (base := await self._weights_after(account.record)) is None:
             raise _Incomplete
         change = torch.sub(self.weights_in(state), base, out=base)
-        merged = self._merged_between(height, anchor)
+        merged = self._merged_between(account.record, anchor)
         for number, shard in enumerate(shards):
             if shard[0] in merged:
                 tokens[number] = 0
@@ -138,13 +139,18 @@ class Carrier:
                     self.partitions.cut(change, partition).zero_()
         return _Steps(change, tokens)
 
-    def _merged_between(self, height: int, anchor: MergeRecord | None) -> set[int]:
+    def _merged_between(self, base: MergeRecord | None, anchor: MergeRecord | None) -> set[int]:
         """After a crash, merges that are newer than the checkpoint may hold its steps. Return their partitions."""
+        height, tokens = (base.height, work_of(base.work or (), self.local).tokens) if base else (0, 0)
         records = (each.record for each in self.run.chain.records())
         later = (each for each in records if height < each.height <= (anchor or each).height)
-        return {
-            partition for each in later if self.local in included_members(each) for partition in each.moved
-        }
+        # A combination lists all members of both branches, whether or not it has new steps of theirs.
+        new = (
+            each
+            for each in later
+            if not each.combines or work_of(each.work or (), self.local).tokens > tokens
+        )
+        return {partition for each in new if self.local in included_members(each) for partition in each.moved}
 
     async def _weights_after(self, record: MergeRecord | None) -> Tensor | None:
         if record is not None:

@@ -31,6 +31,8 @@ from gossamer.training.spec.earlier import EarlierSpec
 from gossamer.training.spec.run_spec import RunSpec
 
 POLL_S = 5.0
+EARLY_MERGES = 10
+"""A plan that was still good after more merges is not undone unasked, because that would lose much training."""
 
 log = structlog.get_logger()
 

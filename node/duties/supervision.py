@@ -10,6 +10,7 @@ from gossamer.common.background import open_service_nursery
 from gossamer.common.errors import GossamerError
 from gossamer.node.mode import Mode
 from gossamer.node.node import Node
+from gossamer.node.rules.plans import last_undoable
 from gossamer.node.status import pause_text
 from gossamer.node.trainer.handle import TrainerHandle
 from gossamer.node.trainer.launcher import Launcher
@@ -17,6 +18,10 @@ from gossamer.training.inner.dropped_steps import NonFiniteGradients
 
 RESTARTS_MAX, HEALTHY_S = 3, 600.0
 """The node stops after this many restarts in a row, unless the trainer has run for ``HEALTHY_S`` in between."""
+AWAITS_UNDO = (
+    "the gradients are not finite, so this node does not train. If the change of plan caused that, a steward can"
+    " return: gossamer train change --undo"
+)
 
 log = structlog.get_logger()
 
@@ -51,6 +56,12 @@ async def keep_trainer_running(mode: Supervised, launcher: Launcher, load: Load)
             failure = await launcher.wait_ended()
             continue
         restarts = 1 if trio.current_time() - started_s > HEALTHY_S else restarts + 1
+        if isinstance(failure, NonFiniteGradients) and last_undoable(mode.node.spec):
+            mode.trainer_problem = f"{AWAITS_UNDO}. Otherwise: {failure.fix}"
+            log.warning("problem", text=mode.trainer_problem, why=failure.why)
+            await (
+                trio.sleep_forever()
+            )  # A node that has exited could neither undo the change nor follow that.
         if restarts > RESTARTS_MAX or isinstance(failure, NonFiniteGradients):
             raise failure
         mode.trainer_problem = f"{failure.what}; restarting the trainer from its checkpoint"

@@ -48,6 +48,13 @@ def case(seed, situation, *, staged_in=None, scenario=WITH_FOUNDER, until_s=None
         case(430094, "a change of plan meets a merge that has stalled", scenario=CHANGING, until_s=1150),
         case(460085, "a round becomes the last after an offer", scenario=CHANGING),
         case(461002, "strangers bring a branch", staged_in="test_plan_changes", scenario=CHANGING),
+        case(
+            461025,
+            "a move precedes the adoption of a combination",
+            scenario=CHANGING,
+            staged_in="test_history",
+        ),
+        case(461061, "compression hides a brought branch", scenario=CHANGING, staged_in="test_plan_changes"),
         case(880017, "a change of plan meets a separate branch", scenario=CHANGING),
     ],
 )

@@ -1,10 +1,13 @@
 """The rules that make one run of several plans."""
 
+from types import SimpleNamespace
+
 import pytest
 from msgspec import UNSET
 from msgspec.structs import replace
 
 from gossamer.gossip.merge.messages import MemberWork
+from gossamer.node.changes import carrying
 from gossamer.node.curve.history import BestMerge, Curve, Measurement
 from gossamer.node.history.earlier_plans import EarlierPlans
 from gossamer.node.history.loss_curves import LossCurve
@@ -105,6 +108,21 @@ def test_the_best_merge_outlasts_a_ruinous_change():
     assert curve.better_merge()["best"] == point(0, 0, 2.0)
     assert curve.best.report.weights_hash == MERGE.weights_hash
     assert (curve.spikes.has_diverged, curve.spikes.good_heights) == (True, range(1))
+
+
+@pytest.mark.parametrize(("tokens", "merged"), [(10, set()), (14, {0})])
+def test_a_combination_takes_unmerged_steps_only_if_it_has_new_ones(monkeypatch, tokens, merged):
+    def record(height, tokens):
+        work = [MemberWork(peer=ANA, tokens=tokens, dropped=0)]
+        return SimpleNamespace(height=height, work=work, combines=True, moved=[0])
+
+    monkeypatch.setattr(carrying, "included_members", lambda _: [ANA])
+    combination = record(6, tokens)
+    run = SimpleNamespace(chain=SimpleNamespace(records=lambda: [SimpleNamespace(record=combination)]))
+    assert (
+        carrying.Carrier(run, ANA, None, None, None, None)._merged_between(record(5, 10), combination)
+        == merged
+    )
 
 
 @pytest.mark.parametrize(("own", "expected"), [(10, (0, 0.0)), (40, (30, 0.6))])
