@@ -14,6 +14,7 @@ from gossamer.node.base.base_source import DRAWN_FOLDER
 from gossamer.node.changes.deciding import Proposal, change_plan, undo_change
 from gossamer.node.changes.undoing import plan_undoing
 from gossamer.node.daemon.monitoring.recorder import TENSORBOARD_FOLDER
+from gossamer.node.duties.supervision import AWAITS_UNDO
 from gossamer.node.history.run_history import RunHistory
 from gossamer.node.home.folder import Home
 from gossamer.node.mode import Mode
@@ -104,11 +105,11 @@ class PlanKeeper:
 
     def _is_ruined(self, status: NodeStatus) -> bool:
         """Return whether a loss spike needs repair, and the last good weights are those from before the change."""
-        spikes = self._node.mode.provenance("live").curve.spikes
-        if (
-            not (status.rollback and spikes.has_diverged and spikes.good_heights)
-            or status.phase == "finished"
-        ):
+        spikes, rollback = self._node.mode.provenance("live").curve.spikes, status.rollback
+        if rollback is None or rollback.last_height or status.phase == "finished":
             return False
-        is_repairable = any(each.height in spikes.good_heights for each in status.rollback.merges)
-        return not (is_repairable or status.rollback.last_height or changes_of(self._node.spec)[-1].undoes)
+        if changes_of(self._node.spec)[-1].undoes or not 0 <= spikes.good_until <= EARLY_MERGES:
+            return False
+        is_repairable = any(each.height in spikes.good_heights for each in rollback.merges)
+        has_stopped = any(each.startswith(AWAITS_UNDO) for each in status.problems)
+        return has_stopped or (spikes.has_diverged and not is_repairable)
