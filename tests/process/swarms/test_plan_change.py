@@ -113,7 +113,9 @@ async def test_volunteers_follow_a_change_of_plan(tmp_path, monkeypatch, is_publ
     assert invite[:40] == later_invite[:40]
     spec = spec_of(away)
     assert (first_run_id(spec).hex(), spec.optimizer.learning_rate) == (first_id, RATE)
-    done, added = spec.earlier.length / first.step_tokens, spec.mixed_sources[0].share * spec.train.steps
+    # The steps that the swarm takes while the change is planned come off all sources alike.
+    planned = int(re.search(r"length: (\d+) more steps", spec.follows.changes[0].what)[1])
+    done, added = spec.earlier.length / first.step_tokens, spec.mixed_sources[0].share * planned
     print(f"steps before: {done:.0f}, after: {spec.train.steps}, of which for the book: {added:.0f}")
     assert added == pytest.approx(
         STEPS * spec.mixed_sources[0].size_bytes / first.shared_data.size_bytes, rel=0.1
