@@ -28,7 +28,7 @@ if __name__ == "__main__":
     sys.path[0] = str(COPY)
 
 from gossamer.installer import machine  # noqa: E402
-from gossamer.installer.fetch import head_of  # noqa: E402
+from gossamer.installer.fetch import SITE_PACKAGES, head_of  # noqa: E402
 from gossamer.installer.installation import (  # noqa: E402
     COMMAND,
     RESTARTER,
@@ -196,7 +196,7 @@ def _remove_unused(installation: Installation, keep: Sequence[Path | None]) -> N
 
 def _remove_unused_packages(installation: Installation) -> None:
     """uv links packages from its cache, and can drop them from there only by name, with the versions in use."""
-    used = {each.name for each in installation.versions.glob("*/**/site-packages/*.dist-info")}
+    used = {each.name for each in installation.versions.glob(f"*/{SITE_PACKAGES}/*.dist-info")}
     cache = installation.root / "cache"
     unused = [each.parent for each in cache.glob("archive-*/*/*.dist-info") if each.name not in used]
     for pointer in cache.glob(

@@ -78,6 +78,7 @@ NETWORK = re.compile(
 )
 """Of the user's settings for uv, only these apply."""
 INSTALLER = "gossamer/installer/install.py"
+SITE_PACKAGES = "Lib/site-packages" if sys.platform == "win32" else "lib/*/site-packages"
 PYTHON = "{}.{}".format(*sys.version_info)
 DULWICH = "import importlib.metadata as m, sys; sys.exit(m.entry_points(group='console_scripts')['dulwich'].load()())"
 
@@ -164,7 +165,7 @@ class Fetcher:
         """Within one release, a commit is older if the installed one descends from it."""
         new, old = (
             _release(self.copy, "**/node/version.py"),
-            _release(installed, "**/gossamer/node/version.py"),
+            _release(installed, f"{SITE_PACKAGES}/gossamer/node/version.py"),
         )
         commit = json.loads((installed / "source.json").read_text("utf-8"))["version"]
         if new != old or not (commit and (self.copy / ".git").exists()):

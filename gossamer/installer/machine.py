@@ -70,8 +70,9 @@ def file_version(library: Path) -> tuple[int, ...]:
 
 def check_space(root: Path, needed: int) -> None:
     """What the cache holds already is not downloaded again. Raises InstallError."""
-    cached = sum(file.lstat().st_size for file in (root / "cache").rglob("*"))
-    if (free := shutil.disk_usage(root).free) < (needed := max(SPARE_BYTES, needed - cached)):
+    if (free := shutil.disk_usage(root).free) < needed:
+        needed -= sum(file.lstat().st_size for file in (root / "cache").rglob("*"))
+    if free < (needed := max(SPARE_BYTES, needed)):
         raise InstallError(
             f"the installation needs {needed / GB:.1f} GB in {root}, and {free / GB:.1f} GB are free",
             "free some space, and try again",

@@ -33,7 +33,7 @@ def installs(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
         write(repository / "node/version.py", f'VERSION = "{release}"  # {tag}')
         for words in (("add", "."), ("commit", "-m", tag), ("tag", tag)):
             git(*words, folder=repository)
-    write(environment / "lib/site-packages/gossamer/node/version.py", 'VERSION = "0.10.0"')
+    write(environment / "lib/python3.14/site-packages/gossamer/node/version.py", 'VERSION = "0.10.0"')
     write(environment / "source.json", json.dumps({"version": git("rev-parse", "c", folder=repository)[1]}))
     monkeypatch.setattr(fetch, "working_version", lambda _: environment)
     monkeypatch.setattr(fetch.Fetcher, "git", staticmethod(git))
