@@ -3,7 +3,6 @@
 from types import SimpleNamespace
 
 import pytest
-from msgspec import UNSET
 from msgspec.structs import replace
 
 from gossamer.gossip.merge.messages import MemberWork
@@ -13,35 +12,13 @@ from gossamer.node.history.earlier_plans import EarlierPlans
 from gossamer.node.history.loss_curves import LossCurve
 from gossamer.node.history.run_history import RunHistory
 from gossamer.node.history.tally import MemberTally
-from gossamer.node.rules.following import branch_lead, first_round, following
-from gossamer.node.rules.plans import changes_of, credit_before, is_undone, last_undoable
-from gossamer.node.runs.lineage import NO_TRAINING
+from gossamer.node.rules.following import branch_lead
+from gossamer.node.rules.plans import credit_before, is_undone, last_undoable
 from gossamer.node.status import EMPTY_STATUS, CurvePoint, HeldOutCurve
-from gossamer.training.spec.defaults import default_run
-from gossamer.training.spec.earlier import EarlierMember
-from gossamer.training.spec.follows import Change, Merged
+from gossamer.training.spec.follows import Merged
 from gossamer.training.spec.run_spec import run_id
 from tests.cli.fake_node import MERGE
-
-FIRST = default_run("tales")
-ANA, BO = "12D3KooW" + "A" * 44, "12D3KooW" + "B" * 44
-
-
-def after(spec, undoes=None, **credit):
-    change = Change(
-        plan=run_id(spec).hex(),
-        at=0,
-        what="",
-        step=100,
-        merges=5,
-        undoes=run_id(undoes).hex() if undoes else UNSET,
-    )
-    follows = replace(following(spec, first_round(spec), 0), changes=(*changes_of(spec), change))
-    return replace(spec, follows=follows, earlier=training(**credit))
-
-
-def training(ana=0, bo=0):
-    return replace(NO_TRAINING, members=(EarlierMember(ANA, "Ana", ana, 1), EarlierMember(BO, "Bo", bo, 1)))
+from tests.node.changes.plans import ANA, BO, FIRST, after, training
 
 
 def point(step, height, loss):

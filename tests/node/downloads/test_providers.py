@@ -18,7 +18,7 @@ from gossamer.p2p.transport import PeerInfo
 from gossamer.training.spec.run_spec import run_id
 from tests.netsim.small_world import open_small_world
 from tests.netsim.world.text_runs import SPEC
-from tests.node.changes.test_history import ANA, FIRST, after
+from tests.node.changes.plans import ANA, FIRST, after
 from tests.node.downloads.members import ONE, network
 
 
