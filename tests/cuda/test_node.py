@@ -47,7 +47,7 @@ def folder(tmp_path, monkeypatch):
 @pytest.mark.timeout(3 * WAIT_S_MAX)
 @pytest.mark.parametrize("job", JOBS)
 def test_a_node_trains_through_graphs(folder, capfd, job):
-    command = f"-m gossamer run --model ./base --context 128 --steps 20000 --device cuda {JOBS[job]}"
+    command = f"-m gossamer run --model ./base --context 256 --steps 20000 --device cuda {JOBS[job]}"
 
     def ask(*words):
         capfd.readouterr()
