@@ -1,5 +1,6 @@
 """NodeStatus: an immutable snapshot of a node, shared by ``status``, ``--json``, the live views and tests."""
 
+import math
 from collections.abc import Mapping, Sequence
 from datetime import UTC, datetime
 from enum import StrEnum
@@ -804,8 +805,17 @@ class NodeStatus(msgspec.Struct, frozen=True, kw_only=True):
         return self._labels(self.stewards.peers if self.stewards else ())
 
     @property
+    def notice_author(self) -> str:
+        return self._labels([self.notice.peer]) if self.notice else ""
+
+    @property
     def notice_text(self) -> str:
-        return f"{self._labels([self.notice.peer])}: {self.notice.text}" if self.notice else ""
+        return f"{self.notice_author}: {self.notice.text}" if self.notice else ""
+
+    def speed_of(self, peer: PeerStatus) -> float:
+        """A member that has stopped training still reports its last speed."""
+        is_over = self.measuring or self.phase == "finished" or 0 < self.steps_total <= peer.step
+        return 0.0 if is_over else peer.tokens_per_s
 
     @property
     def steward_decisions(self) -> list[str]:
@@ -894,9 +904,17 @@ def speed_text(status: NodeStatus, peer: PeerStatus | None = None) -> str:
     return f"{speed:{'.2g' if speed < 10 else ',.0f'}} {status.unit}s/s"
 
 
+def device_text(status: NodeStatus) -> str:
+    """Spell it as the other members' devices are."""
+    return status.device.replace("cpu", "CPU")
+
+
 def remaining_text(status: NodeStatus) -> str:
     """Return the time remaining for users, or an empty string if it is unknown or the run is finished."""
-    return f"about {rough_duration(status.remaining_s)} left" if status.remaining_s else ""
+    if status.measuring or not status.remaining_s:
+        return ""
+    agreed_s = status.finish.ends_in_s if status.finish else None
+    return f"about {rough_duration(min(status.remaining_s, agreed_s or math.inf))} left"
 
 
 def pause_text(pause: PauseStatus) -> str:

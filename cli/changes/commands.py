@@ -21,6 +21,7 @@ from gossamer.cli.inputs.new_run_options import (
 )
 from gossamer.cli.inputs.settings import PlanningFlags
 from gossamer.common.errors import GossamerError, UsageError
+from gossamer.common.visible_text import visible
 from gossamer.node.planning.request import LengthRequest
 from gossamer.node.status import NodeStatus
 from gossamer.training.spec.run_spec import canonical_bytes
@@ -154,7 +155,7 @@ def notice(
     from gossamer.node.daemon.control.socket import PostNotice
 
     text = " ".join(text.split())
-    if len(text) > NOTICE_CHARS_MAX or not text.isprintable():
+    if len(text) > NOTICE_CHARS_MAX or visible(text) != text:
         raise typer.BadParameter(f"a notice has at most {NOTICE_CHARS_MAX} characters, all of them visible")
     common.request("notice", PostNotice(text=text))
     common.print(

@@ -62,7 +62,7 @@ def status(
             raise
 
     def render(current: NodeStatus) -> str:
-        return common.target.adapt(status_text(current))
+        return status_text(current, common.target.adapt)
 
     if not watch:
         current = fetch()

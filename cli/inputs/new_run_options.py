@@ -15,6 +15,7 @@ from gossamer.cli.inputs.data_options import SHARE_DATA_HELP, DataOptions, PairC
 from gossamer.cli.inputs.durations import time_argument
 from gossamer.cli.inputs.length_options import LengthOptions
 from gossamer.common.units import parse_bytes
+from gossamer.common.visible_text import check_visible, visible
 from gossamer.node.planning.request import Mix, RunRequest
 from gossamer.training.spec.card import (
     LANGUAGE_PATTERN,
@@ -67,6 +68,10 @@ def _checked_questions(questions: list[str] | None) -> list[str] | None:
         raise typer.BadParameter(
             f"give up to {QUESTIONS_MAX} questions of 1 to {QUESTION_CHARS_MAX} characters"
         )
+    try:
+        check_visible(" ".join(" ".join(given).split()), "a question")
+    except ValueError as error:
+        raise typer.BadParameter(str(error)) from error
     return questions
 
 
@@ -83,7 +88,7 @@ def _checked_languages(codes: list[str] | None) -> list[str] | None:
 
 def _checked_line(characters_max: int) -> Callable[[str], str]:
     def checked(text: str) -> str:
-        if len(text) > characters_max or not text.isprintable():
+        if len(text) > characters_max or visible(text) != text:
             raise typer.BadParameter(f"write one line of at most {characters_max} characters")
         return text
 

@@ -19,7 +19,7 @@ from pathlib import Path
 import gossamer
 from gossamer.common.system import shell
 
-GROUPS = ("merge", "log", "config", "keys", "train", "data", "service", "testnet", "sim")
+GROUPS = ("ballot", "merge", "log", "config", "keys", "train", "data", "service", "testnet", "sim")
 """Commands that need a subcommand."""
 COMMANDS = (
     *("init", "run", "runs", "join", "swarms", "advertise", "status", "top", "dashboard", "peers", "invite"),

@@ -1,6 +1,6 @@
 """Render a node's status and its table of peers. These functions do no I/O."""
 
-from collections.abc import Collection, Sequence
+from collections.abc import Callable, Collection, Sequence
 
 from rich.console import OverflowMethod
 from rich.markup import escape
@@ -44,24 +44,24 @@ def plain_table(
     return table
 
 
-def status_text(status: NodeStatus) -> str:
-    return "\n".join(labelled(label, text) for label, text in status_lines(status))
+def status_text(status: NodeStatus, adapt_commands: Callable[[str], str] = str) -> str:
+    return "\n".join(labelled(label, text) for label, text in status_lines(status, adapt_commands))
 
 
 def labelled(label: str, text: str) -> str:
     return f"[dim]{label:<7}[/] {text}"
 
 
-def status_lines(status: NodeStatus) -> list[tuple[str, str]]:
+def status_lines(status: NodeStatus, adapt_commands: Callable[[str], str] = str) -> list[tuple[str, str]]:
     """Return the ``(label, text)`` pairs of the status screen, in rich markup."""
     own = member_label(status.peer, status.name) if status.peer else status.name
     seen_as = f"  others see: {escape(status.display_name)}" if status.display_name else ""
     has_model = status.model and status.phase != "rendezvous"
     return [
         ("node", f"{escape(own)}  up {duration(status.uptime_s)}  v{status.version}{seen_as}"),
-        ("run", f"{_run_text(status)}  {_phase_markup(status)}".strip()),
+        ("run", f"{_run_text(status)}  {adapt_commands(_phase_markup(status))}".strip()),
         *([("model", escape(one_line(status.model)))] if has_model else []),
-        *((row.label, _row_markup(row)) for row in status_rows(status)),
+        *((row.label, _row_markup(row, adapt_commands)) for row in status_rows(status)),
     ]
 
 
@@ -73,8 +73,9 @@ def _phase_markup(status: NodeStatus) -> str:
     return f"{run_progress_text(status)}  [bold]{phase_text(status)}[/]  {remaining_text(status)}"
 
 
-def _row_markup(row: Row) -> str:
-    text = escape(one_line(row.text) if row.kind in ("result", "warning") else row.text)
+def _row_markup(row: Row, adapt_commands: Callable[[str], str]) -> str:
+    whole = row.whole(adapt_commands)
+    text = escape(one_line(whole) if row.kind in ("result", "warning") else whole)
     return f"[yellow]{text}[/]" if row.kind == "warning" else text
 
 
@@ -138,7 +139,7 @@ def machines_table(status: NodeStatus) -> Table:
     """Return what the other members report about their machines, the fastest first."""
     table = plain_table("member", "device", "speed", "version", right=["speed"], overflow="fold")
     for peer in sorted(status.peers, key=lambda peer: -peer.tokens_per_s):
-        speed = speed_text(status, peer) if peer.tokens_per_s else ""
+        speed = speed_text(status, peer) if status.speed_of(peer) else ""
         cells = member_label(peer.peer, peer.name), peer.device, speed, peer.version
         table.add_row(*(Text(cell or "-") for cell in cells))
     return table

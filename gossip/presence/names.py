@@ -2,21 +2,25 @@
 
 import unicodedata
 
+from gossamer.common.visible_text import check_visible
+
 NAME_CHARS_MAX = 32
-PUNCTUATION = " .,-_'\N{RIGHT SINGLE QUOTATION MARK}()+@!?"
-"""None of these starts markup in HTML or rich, and they cannot spell a URL."""
+PUNCTUATION = " .,-_'()+@!?"
+"""That of ASCII. None of these starts markup in HTML or rich, and they cannot spell a URL."""
 
 
 def check_display_name(name: str) -> None:
     """Raise ValueError unless ``name`` is plain, visible text. The empty name means that none was chosen."""
     if len(name) > NAME_CHARS_MAX:
         raise ValueError(f"a display name has at most {NAME_CHARS_MAX} characters")
+    check_visible(name, "a display name")
     for char in name:
-        if not _is_allowed(char):
-            shown = f"'{char}'" if char.isprintable() else f"the invisible character U+{ord(char):04X}"
+        if char.isascii() and not (char.isalnum() or char in PUNCTUATION):
             raise ValueError(
-                f"a display name cannot contain {shown}; use letters, digits, spaces and . , - _ ' ( ) + @ ! ?"
+                f"a display name cannot contain '{char}'; use letters, digits, spaces and . , - _ ' ( ) + @ ! ?"
             )
+    if name and all(unicodedata.category(char) == "Cf" for char in name):
+        raise ValueError("a display name needs a visible character")
     if name != name.strip():
         raise ValueError("a display name cannot begin or end with a space")
 
@@ -40,8 +44,3 @@ def member_label(peer: str, name: str) -> str:
 
 def shown_id(peer: str) -> str:
     return peer[-8:]
-
-
-def _is_allowed(char: str) -> bool:
-    category = unicodedata.category(char)
-    return category[0] in "LMN" or category == "So" or char in PUNCTUATION

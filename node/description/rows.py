@@ -1,6 +1,6 @@
 """Everything that users see of a node, as labelled rows. A view decides only where each kind of row goes."""
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Literal, NamedTuple
 
 from gossamer.common.coverage import WHOLE_RUN, apart_text, coverage_text, epochs_text
@@ -38,6 +38,7 @@ from gossamer.node.status import (
     DataReading,
     LimitStatus,
     NodeStatus,
+    device_text,
     number_text,
     pause_advice,
     pause_text,
@@ -56,6 +57,12 @@ class Row(NamedTuple):
     label: str
     text: str
     """It may quote other members, and may suggest commands that still need ``--home``."""
+    quote: str = ""
+    """A user's own words, which follow ``text``. Nothing in them is a command, and they have their own direction."""
+    after: str = ""
+
+    def whole(self, adapt_commands: Callable[[str], str] = str) -> str:
+        return adapt_commands(self.text) + self.quote + self.after
 
 
 def status_rows(status: NodeStatus) -> list[Row]:
@@ -67,6 +74,7 @@ def status_rows(status: NodeStatus) -> list[Row]:
     else:
         rows = [
             *result_rows(status),
+            *_steward_rows(status),
             *_rows("state", _state_lines(status)),
             *_interim_rows(status),
             *_rows("detail", _detail_lines(status)),
@@ -77,8 +85,18 @@ def status_rows(status: NodeStatus) -> list[Row]:
 def stored_rows(status: NodeStatus) -> list[Row]:
     """Return the rows that still hold when the node has stopped."""
     resume = [] if status.phase == "finished" else [("next", _resume_text(status))]
-    state = [*_steward_lines(status), *_privacy_lines(status), *_export_lines(status), *resume]
-    return [*result_rows(status), *_rows("state", state), *_interim_rows(status), *warning_rows(status)]
+    if not (resume or status.is_custom or status.is_keeper) and (
+        status.result is None or status.result.loss_after is None
+    ):
+        resume = [("next", "to measure the final model and get a verdict: gossamer run")]
+    state = [*_privacy_lines(status), *_export_lines(status), *resume]
+    return [
+        *result_rows(status),
+        *_steward_rows(status),
+        *_rows("state", state),
+        *_interim_rows(status),
+        *warning_rows(status),
+    ]
 
 
 def result_rows(status: NodeStatus) -> list[Row]:
@@ -125,7 +143,6 @@ def _resume_text(status: NodeStatus) -> str:
 
 def _state_lines(status: NodeStatus) -> Lines:
     return [
-        *_steward_lines(status),
         *_finish_lines(status),
         *_standby_lines(status),
         *_waiting_lines(status),
@@ -216,13 +233,13 @@ def _privacy_lines(status: NodeStatus) -> Lines:
     return [("budget", one_line("; ".join(texts)))] if texts else []
 
 
-def _steward_lines(status: NodeStatus) -> Lines:
-    rows = [("stewards", status.steward_labels), ("decided", "; ".join(status.steward_decisions))]
-    rows.append(
-        ("notice", f"{status.notice_text} ({duration(status.notice.age_s)} ago)" if status.notice else "")
-    )
-    rows += [("plan", change.text) for change in status.changes[-CHANGES_SHOWN:]]
-    return [(label, one_line(text)) for label, text in rows if text]
+def _steward_rows(status: NodeStatus) -> list[Row]:
+    lines = [("stewards", status.steward_labels), ("decided", "; ".join(status.steward_decisions))]
+    rows = _rows("state", [(label, one_line(text)) for label, text in lines if text])
+    if notice := status.notice:
+        author, age = one_line(status.notice_author), f" ({duration(notice.age_s)} ago)"
+        rows.append(Row("state", "notice", f"{author}: ", one_line(notice.text), age))
+    return rows + [Row("state", "plan", "", one_line(each.text)) for each in status.changes[-CHANGES_SHOWN:]]
 
 
 def _finish_lines(status: NodeStatus) -> Lines:
@@ -250,11 +267,12 @@ def _training_text(status: NodeStatus) -> str:
     if status.phase == "idle":
         return f"no program is training here; the node holds the weights and follows the merges  {size}"
     measured = f"loss {loss(status.loss)} on training data"
+    advice = ""
     if status.is_custom and status.loss is None:
         measured = "no loss yet (report it with swarm.log(loss=...))"
     elif status.privacy:
-        measured = "no loss is measured (see it with gossamer eval)"
-    return f"{measured}  {speed_text(status)}  {one_line(status.device)}  {size}"
+        measured, advice = "no loss is measured", "    to see it: gossamer eval"
+    return f"{measured}  {speed_text(status)}  {one_line(device_text(status))}  {size}{advice}"
 
 
 def _discarded_text(status: NodeStatus) -> str:

@@ -9,6 +9,7 @@ from gossamer.common.formatting import (
     pluralize,
     rough_duration,
 )
+from gossamer.common.visible_text import visible
 from gossamer.gossip.presence.names import member_label
 from gossamer.node.status import (
     Contributions,
@@ -94,9 +95,7 @@ def unmerged_text(unmerged: Mapping[str, int]) -> str:
 
 def one_line(text: str) -> str:
     """Collapse ``text``, which may come from a peer, into one line without control characters."""
-    # Unlike ``model_text``, this shows invisible characters, with which one name could pass for another.
-    line = " ".join(text.split())
-    return "".join(char if char.isprintable() else "\N{REPLACEMENT CHARACTER}" for char in line)
+    return visible(" ".join(text.split()))
 
 
 def short(peer: str) -> str:

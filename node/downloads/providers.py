@@ -20,6 +20,7 @@ from gossamer.common.errors import (
     ProtocolUnsupported,
     TransportError,
 )
+from gossamer.common.formatting import format_bytes
 from gossamer.common.limits import Limits
 from gossamer.common.rate_limiter import RateLimiter
 from gossamer.gossip.blobs.fetcher import BlobFetcher
@@ -207,7 +208,7 @@ class BaseProviders:
     async def fetch(self, ref: BlobRef, subject: Subject = MODEL) -> Data:
         """Fetch a blob with retries, because a starting member serves nothing yet. Raises ``subject.error``."""
         why = "no member is known"
-        log.info(f"fetching the {subject.full_name}", activity=True, bytes=ref.size)
+        log.info(f"fetching the {subject.full_name}", activity=True, size=format_bytes(ref.size))
         failures = received = 0
         attempts = CHANGE_ATTEMPTS if self.waits_for else ATTEMPTS
         while self.has_peers and failures < attempts:

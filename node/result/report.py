@@ -247,7 +247,7 @@ def _held_out_name(spec: RunSpec, own: str) -> str:
     if spec.earlier_sources:
         return f"held-out {kind} from the new and the earlier text"
     if shared and (name := shared.name or shared.label):
-        return f"held-out {kind} from {name}"
+        return f'held-out {kind} from "{name}"'
     return f"held-out {kind} from {'the run' if shared else own}'s data"
 
 

@@ -645,6 +645,15 @@ class WeightsMode:
             self.swarm_gain.merged(weights, self.trainer.step, self.rules.outer.leading_share(record))
         self._overshoot.merged(weights)
 
+    def _step_of_merge(self, *, is_final: bool) -> int:
+        """Return a merge's place in the held-out curve. A member that was away has taken fewer steps itself."""
+        others = [
+            beat.step for _, beat, _ in self.node.contact.members.latest_heartbeats(trio.current_time())
+        ]
+        # The final merge's place in the schedule is the end, even if the run was cut short.
+        reached = max(others, default=0) if is_final else self.schedule.merged_step
+        return min(max(self.trainer.step, reached, self.recorder.curve.last_step), self.node.spec.train.steps)
+
     async def _add_to_curve(self, *, is_new: bool = True) -> None:
         """Offer the merge that was just reported to the held-out curve. Only the final merge waits for its point."""
         report, host = self.merges.last, self.merge_host
@@ -652,17 +661,17 @@ class WeightsMode:
             self.recorder.seen.add(report)
         if report is None or host.state is None or host.head.hex() != report.record:
             return  # A later merge has already replaced its weights.
-        step = min(self.trainer.step, self.node.spec.train.steps)
         committed = self.merger.chain.get(host.head)
+        is_final = committed is not None and self.schedule.is_final(committed.record.point)
         merge = AdoptedMerge(
             report,
             host.state,
-            step,
+            self._step_of_merge(is_final=is_final),
             self.merges.tokens,
             training_loss=self.node.losses.loss,
             rollback_height=self._rollback_height,
         )
-        if committed is not None and self.schedule.is_final(committed.record.point):
+        if is_final:
             if is_new:
                 await self.early_stopping.on_final_merge(self.merger)
             try:

@@ -8,7 +8,7 @@ from enum import Enum
 import msgspec
 import structlog
 
-from gossamer.common.formatting import pluralize
+from gossamer.common.formatting import format_bytes, pluralize
 from gossamer.training.data.growth import UNPACKED_TIMES_MAX, Overgrown
 
 log = structlog.get_logger()
@@ -211,7 +211,7 @@ class ReadProgress:
         self._bytes += size
         if time.perf_counter() >= self._next_s:
             of = {"percent": 100 * self._bytes // self._total} if self._total else {}
-            log.info(self._event, activity=True, megabytes=self._bytes // 1_000_000, **of)
+            log.info(self._event, activity=True, read=format_bytes(self._bytes), **of)
             self._next_s = time.perf_counter() + PROGRESS_S
 
 

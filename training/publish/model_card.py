@@ -14,6 +14,7 @@ from msgspec import UNSET
 
 from gossamer.common.coverage import apart_text, epochs_text
 from gossamer.common.formatting import pluralize
+from gossamer.common.visible_text import visible
 from gossamer.training.privacy.spent import epsilon_text
 from gossamer.training.spec.card import NO_CARD, CardSpec
 from gossamer.training.spec.earlier import (
@@ -529,4 +530,4 @@ def _escaped(text: str) -> str:
 
 
 def _printable(text: str) -> str:
-    return " ".join("".join(letter if letter.isprintable() else " " for letter in text).split())
+    return " ".join(visible(text, " ").split())

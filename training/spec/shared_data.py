@@ -6,6 +6,7 @@ from typing import Annotated, Literal
 
 from msgspec import UNSET, Meta, UnsetType
 
+from gossamer.common.visible_text import visible
 from gossamer.training.spec.card import LICENSE_CHARS_MAX, SOURCE_CHARS_MAX
 from gossamer.training.spec.models import Section
 
@@ -91,7 +92,7 @@ class SharedDataSpec(Section, frozen=True, kw_only=True):
             raise ValueError("config and split require name: remove them")
         if (self.streamed and self.name is UNSET) or (self.slice and not self.streamed):
             raise ValueError("slice requires streamed, which requires name: remove them")
-        if not all(text.isprintable() for text in (self.description, self.label or "", *self.columns)):
+        if not all(visible(text) == text for text in (self.description, self.label or "", *self.columns)):
             raise ValueError("label, description and columns must be printable text on one line")
 
 

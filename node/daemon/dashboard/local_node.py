@@ -16,6 +16,7 @@ from gossamer.node.daemon.dashboard.samples import (
 from gossamer.node.daemon.dashboard.scene import MonitoredNode
 from gossamer.node.daemon.dashboard.server import Actions
 from gossamer.node.daemon.dashboard.side_by_side import SideBySide
+from gossamer.node.daemon.monitoring.activity import ACTIVITY
 from gossamer.node.daemon.monitoring.progress_log import export_command
 from gossamer.node.daemon.startup import Startup
 from gossamer.node.params import Params
@@ -89,6 +90,7 @@ class LocalNodeSource:
                 curves=None if history is None else history.whole_curves,
                 actions=actions,
                 export=export,
+                measured=ACTIVITY.of_trainer if status.measuring else "",
                 examples=len(await read_examples(self._disk)) if status.result else 0,
             )
         ]

@@ -10,7 +10,7 @@ import msgspec
 from msgspec.structs import replace
 
 from gossamer.gossip.presence.names import member_label
-from gossamer.node.description.rows import status_rows, stored_rows
+from gossamer.node.description.rows import Row, status_rows, stored_rows
 from gossamer.node.description.texts import member_state, next_point_text, parameters_text, run_progress_text
 from gossamer.node.history.loss_curves import LossCurve
 from gossamer.node.status import (
@@ -20,6 +20,7 @@ from gossamer.node.status import (
     PeerStatus,
     RunResult,
     SourceResult,
+    device_text,
     remaining_text,
 )
 
@@ -46,6 +47,8 @@ class MonitoredNode:
     """How many held-out examples the result has."""
     is_stored: bool = False
     """True if the status was read from the home of a stopped node."""
+    measured: str = ""
+    """How far the measurement of the result has come."""
 
     @property
     def key(self) -> str:
@@ -89,6 +92,8 @@ class ShownRow(msgspec.Struct, frozen=True):
     kind: str
     label: str
     text: str
+    quote: str
+    after: str
 
 
 class Figure(msgspec.Struct, frozen=True):
@@ -167,7 +172,7 @@ def scene_of(nodes: Sequence[MonitoredNode], adapt_commands: Callable[[str], str
         dots=dots[:NODES_MAX],
         left_out=max(0, len(dots) - NODES_MAX),
         links=[edge for edge in _edges(nodes) if {edge.a, edge.b} <= shown],
-        rows=[ShownRow(kind, label, adapt_commands(text)) for kind, label, text in _rows(nodes)],
+        rows=[ShownRow(*row._replace(text=adapt_commands(row.text))) for row in _rows(nodes)],
         commands={
             name: adapt_commands(f"gossamer {name}") for name in ("dashboard", "invite", "resume", "run")
         },
@@ -192,7 +197,7 @@ def scene_of(nodes: Sequence[MonitoredNode], adapt_commands: Callable[[str], str
         is_finished=first.phase == "finished",
         is_paused=first.pause is not None,
         next_point=next_point_text(first),
-        doing=_doing(first),
+        doing=nodes[0].measured or _doing(first),
         actions=nodes[0].actions,
         verdict=result.verdict if result else "",
         figures=_figures(measured) if measured else (),
@@ -216,7 +221,7 @@ def scene_of(nodes: Sequence[MonitoredNode], adapt_commands: Callable[[str], str
     )
 
 
-def _rows(nodes: Sequence[MonitoredNode]) -> Sequence[tuple[str, str, str]]:
+def _rows(nodes: Sequence[MonitoredNode]) -> Sequence[Row]:
     """Several nodes are described by one that has the result, and by the warnings of each."""
     described = [
         (node, stored_rows(status) if node.is_stored else status_rows(status))
@@ -226,7 +231,7 @@ def _rows(nodes: Sequence[MonitoredNode]) -> Sequence[tuple[str, str, str]]:
         return described[0][1] if described else []
     _, first = min(described, key=lambda each: (each[0].alone, each[1][0].kind != "result"))
     warnings = [
-        (row.kind, node.name, row.text) for node, rows in described for row in rows if row.kind == "warning"
+        row._replace(label=node.name) for node, rows in described for row in rows if row.kind == "warning"
     ]
     return [*(row for row in first if row.kind in ("result", "state")), *warnings]
 
@@ -315,7 +320,7 @@ def _dot(node: MonitoredNode) -> Dot:
         loss=status.loss,
         watched=True,
         alone=node.alone,
-        device=status.device,
+        device=device_text(status),
         version=status.version,
         speed=status.tokens_per_s if node.up else 0.0,
         sent=status.bytes_sent,
@@ -376,4 +381,8 @@ def _edges(nodes: Sequence[MonitoredNode]) -> Iterable[SceneEdge]:
 
 
 def _reported_peers(nodes: Sequence[MonitoredNode]) -> list[tuple[str, PeerStatus]]:
-    return [(node.key, peer) for node, status in _running(nodes) for peer in status.peers]
+    return [
+        (node.key, replace(peer, tokens_per_s=status.speed_of(peer)))
+        for node, status in _running(nodes)
+        for peer in status.peers
+    ]

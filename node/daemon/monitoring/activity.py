@@ -16,6 +16,7 @@ from typing import IO, Any
 
 from gossamer.common.formatting import duration
 from gossamer.common.system.terminal import is_in_foreground
+from gossamer.common.visible_text import visible
 
 TICK_S = 0.5
 FIRST_DRAW_S = 1.0
@@ -151,7 +152,7 @@ class StatusLine:
 def _truncate(text: str, columns: int) -> str:
     """Return the printable characters of ``text`` that fit in ``columns``. A wrapped line could not be erased."""
     text_that_fits = ""
-    for char in filter(str.isprintable, text):
+    for char in visible(text, ""):
         columns -= 2 if unicodedata.east_asian_width(char) in "WF" else 1
         if columns < 0:
             break

@@ -21,6 +21,7 @@ import structlog
 
 from gossamer.common.system import shell
 from gossamer.common.system.files import open_descriptor
+from gossamer.common.visible_text import visible
 from gossamer.node.daemon.monitoring.activity import ACTIVITY
 from gossamer.node.daemon.monitoring.terminal import TERMINAL, Rows, facts_text
 from gossamer.node.home.config import ConfigError, NodeConfig
@@ -204,7 +205,7 @@ def _show_rows(log_is_console: bool, log_is_stderr: bool, _logger: Any, _method:
     event.pop("brief", None)
     with contextlib.suppress(OSError):
         if rows is not None and (log_is_console if log_is_stderr else sys.stderr.isatty()):
-            lines = [f"{label:<9} {''.join(filter(str.isprintable, text))}\n" for label, text in rows]
+            lines = [f"{label:<9} {visible(text, '')}\n" for label, text in rows]
             sys.stderr.write("".join(lines))
             if log_is_stderr:
                 raise structlog.DropEvent

@@ -11,6 +11,7 @@ from collections import deque
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
+from gossamer.common.visible_text import visible
 from gossamer.node.daemon.monitoring.activity import ACTIVITY
 
 Rows = Sequence[tuple[str, str]]
@@ -62,7 +63,7 @@ class Terminal:
         self.show([(label, self._adapt_commands(text)) for label, text in rows if text])
 
     def _line(self, label: str, text: str) -> str:
-        text = "".join(char if char.isprintable() else " " for char in text)  # It may quote a peer.
+        text = visible(text, " ")  # It may quote a peer.
         if label in WRAPPED:
             width = max(20, shutil.get_terminal_size().columns - LABEL_WIDTH)
             lines = textwrap.wrap(text, width, break_long_words=False, break_on_hyphens=False)

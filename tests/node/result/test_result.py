@@ -161,6 +161,6 @@ def test_a_mixture_names_what_was_forgotten():
     )
     losses = replace(changed_by([-1.0] * 9), mixed=[changed_by([1.0] * 9), Comparison()])
     result = run_result(spec, losses, history_of())
-    assert result.verdict_text.startswith("the model improved on held-out text from code: ")
+    assert result.verdict_text.startswith('the model improved on held-out text from "code": ')
     assert result.verdict_text.endswith("; it got worse on prose")
     assert [each.verdict for each in result.sources] == ["improved", "worse", "unmeasured"]

@@ -1,5 +1,6 @@
 """Nodes in virtual time measure a held-out curve within their budget and keep the best merge."""
 
+import dataclasses
 import errno
 
 import pytest
@@ -13,6 +14,7 @@ from gossamer.node.curve.storage import FOLDER, read_best, read_curve
 from gossamer.node.estimates.write_budget import BEST_MERGES_SHARE
 from gossamer.node.mode import chosen_best_of
 from gossamer.node.trainer.evaluator import Evaluator
+from gossamer.training.spec.run_spec import parse_run_spec
 from tests.netsim.small_world import open_small_world
 from tests.netsim.swarms.node_status import status_of
 from tests.netsim.waiting import until
@@ -20,6 +22,7 @@ from tests.netsim.world.text_runs import finished
 from tests.node.weights.overfitting_runs import (
     BEST_STEP,
     SPEC,
+    SPEC_TEXT,
     finish,
     measuring_world,
     overfitting,
@@ -37,6 +40,17 @@ async def test_curve_runs_from_the_initial_model_to_the_final_merge(autojump_clo
             assert last.loss == pytest.approx(status.last_merge.loss_merged)
             assert len(status.curve.points) > 10
             assert status.problems == []
+
+
+async def test_a_slow_member_places_its_points_at_the_steps_of_the_run(autojump_clock):
+    spec = parse_run_spec(SPEC_TEXT.replace('preset = "every"', 'preset = "adaptive"'))
+    async with measuring_world(spec, machines=2) as world:
+        costs = world.machines[1].costs
+        world.machines[1].costs = dataclasses.replace(costs, step_s=6 * costs.step_s)
+        fast, slow = await world.start_all()
+        await until(lambda: finished([fast, slow]), seconds=600)
+        assert slow.step < 400
+        assert [status_of(each).curve.points[-1].step > 700 for each in (fast, slow)] == [True, True]
 
 
 async def test_measurements_take_at_most_three_percent_of_training_time(autojump_clock, monkeypatch):

@@ -12,6 +12,7 @@ from typing import NamedTuple
 import msgspec
 
 from gossamer.common.formatting import format_bytes
+from gossamer.common.visible_text import visible
 from gossamer.training.data.documents import DataError
 from gossamer.training.data.evaluation.pair_columns import OPTION, PairColumns, judgment, places_in
 from gossamer.training.data.evaluation.variants import NoPair, Pair, is_sentence, pair_of, unmarked
@@ -47,9 +48,7 @@ class PairTable(NamedTuple):
     @property
     def first_text(self) -> str:
         """Lets the user see that the columns were understood."""
-        right, wrong = (
-            "".join(filter(str.isprintable, each[:SHOWN_CHARACTERS_MAX])) for each in self.pairs[0]
-        )
+        right, wrong = (visible(each[:SHOWN_CHARACTERS_MAX], "") for each in self.pairs[0])
         return f'in the first pair, "{right}" is right and "{wrong}" is wrong'
 
 

@@ -8,13 +8,15 @@ const COMMAND = /((?:'[^'\n]*\/gossamer'|[^\s']*gossamer) [a-z].*?)(?= {4}|; |\n
 
 const find = (selector) => document.querySelector(selector);
 
+const hasQuote = (node) => node.querySelector(".quote");
+
 /** Set the children of `parent` to `wanted`. Unchanged elements stay in place, so text selections survive. */
 function update(parent, wanted) {
   wanted.forEach((made, at) => {
     const there = parent.children[at];
     if (!there) parent.append(made);
     else if (there.isEqualNode(made)) return;
-    else if (made.tagName === "TR") update(there, [...made.children]);
+    else if (made.tagName === "TR" || (made.className === there.className && hasQuote(made))) update(there, [...made.children]);
     else there.replaceWith(made);
   });
   while (parent.children.length > wanted.length) parent.lastElementChild.remove();
@@ -62,9 +64,10 @@ export function showRows({ rows, verdict, figures, export: commands }) {
   update(find("#result .export p"), commands.split("    ").map(command));
 }
 
-function rowItem({ label, text }) {
+function rowItem({ label, text, quote, after }) {
   const [item, value] = [element("div", "", `row-${label}`), element("dd")];
-  value.append(...withCommands(text));
+  if (quote) value.append(element("span", text), element("bdi", quote, "quote"), element("span", after));
+  else value.append(...withCommands(text));
   item.append(element("dt", label), value);
   return item;
 }
@@ -117,7 +120,10 @@ export function showNodes({ dots, links, unit }) {
     const name = nameCell(dot);
     if (dot.problem) name.append(element("small", dot.problem));
     row.append(name, element("td", dot.state, dot.health), element("td", connections(dot, links), "wide"));
-    row.append(element("td", [dot.device, dot.version && `v${dot.version}`].filter(Boolean).join(" · "), "wide"));
+    const machine = [dot.device, dot.version && `v${dot.version}`].filter(Boolean);
+    row.append(element("td", machine.join(" · "), "wide"));
+    if (dot.speed) machine.push(`${speed(dot.speed)} ${unit}s/s`);
+    name.append(element("small", machine.join(" · "), "narrow"));
     const moved = dot.watched ? [bytes(dot.sent ?? 0), bytes(dot.received ?? 0)] : ["", ""];
     moved.unshift(dot.watched || dot.speed ? speed(dot.speed ?? 0) : "");
     row.append(element("td", count(dot.step ?? 0), "number"), element("td", loss(dot.loss), "number"));
