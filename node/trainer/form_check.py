@@ -5,9 +5,7 @@ from functools import partial
 from pathlib import Path
 
 import structlog
-import torch
 
-from gossamer.common.errors import GossamerError
 from gossamer.node.home.config import NodeConfig
 from gossamer.node.runs.rounding_costs import Costs, costly_forms, remember_costs, rounding_costs
 from gossamer.training.devices.allocator import release_unused_models
@@ -92,8 +90,8 @@ class FormCheck:
         if dtype := next((each for each in dtypes if original_bytes(work, each) <= room), None):
             try:
                 return Original.of(self._pretrained, self._folder, work.context, self._device, dtype)
-            except (GossamerError, torch.OutOfMemoryError) as error:
-                reason = str(error)
+            except Exception as error:  # A model that trains in its form may still fail when it is streamed.
+                reason = str(error)[:200]
         log.warning(f"cannot check what {label_of(plan.form)} costs this model", reason=reason)
         return None
 
