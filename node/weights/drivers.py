@@ -38,6 +38,8 @@ LEFT_OUT_ADVICE = (
     'If its data differs in kind from the other members\' data, set outliers = "keep" in the run spec and start a'
     " new run: gossamer run --run SPEC.toml"
 )
+FOLLOWING_S_MAX = 600.0
+"""Nobody waits for a node that follows a change of plan, so it gives a stalled step this much longer."""
 
 log = structlog.get_logger()
 
@@ -202,6 +204,7 @@ class BuiltinDriver:
         # A step that is a single micro-batch cannot be suspended.
         step_s = 1 / self._node.steps_per_s if self._node.steps_per_s else 0.0
         timeout_s = 2 * step_s + STOP_TIMEOUT_S + self._mode.checkpointer.writing_s_max
+        timeout_s += FOLLOWING_S_MAX * self._node.contact.is_following
         with trio.move_on_after(timeout_s) as waiting:
             await self._trainer.pause()
             await self._mode.checkpointer.take()

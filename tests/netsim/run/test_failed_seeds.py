@@ -55,6 +55,7 @@ def case(seed, situation, *, staged_in=None, scenario=WITH_FOUNDER, until_s=None
             staged_in="test_history",
         ),
         case(461061, "compression hides a brought branch", scenario=CHANGING, staged_in="test_plan_changes"),
+        case(462020, "a device hangs during a change of plan", scenario=CHANGING),
         case(880017, "a change of plan meets a separate branch", scenario=CHANGING),
     ],
 )
