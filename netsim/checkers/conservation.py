@@ -255,10 +255,12 @@ class Conservation(BaseChecker):
         latest = self.merged.latest(member.base, (machine.identity.peer, partition))
         unmerged = (steps if latest is None else steps & ~latest.steps)[marks]
         errors = np.array(self._possible_errors(member, node, partition, latest))
-        error = errors[np.abs(progress - unmerged - errors).sum(axis=1).argmin()]
-        surplus = progress - unmerged - error
-        if self.world.spec.follows:
-            surplus[self._registry.authors[marks] == UNUSED] = 0.0
+        is_own = (self._registry.authors[marks] != UNUSED) | (
+            not self.world.spec.follows
+        )  # Not an earlier plan's.
+        surpluses = (progress - unmerged - errors) * is_own
+        best = np.abs(surpluses).sum(axis=1).argmin()
+        error, surplus = errors[best], surpluses[best]
         is_lost, is_repeated = surplus < -ROUNDING, surplus > ROUNDING
         self.lost[marks[is_lost]] = self.repeated[marks[is_repeated]] = True
         if latest is not None:

@@ -61,3 +61,10 @@ def case(seed, situation, *, staged_in=None, scenario=WITH_FOUNDER, until_s=None
 )
 def test_seed_passes(scenario, seed, until_s):
     assert run_seed(scenario, seed, until_s=until_s, emit=lambda line: None).failures == []
+
+
+@pytest.mark.slow
+@pytest.mark.xfail(reason="a few merged steps are lost after members bring branches into a new plan")
+@pytest.mark.parametrize("seed", [462027, 462032])
+def test_seed_with_several_brought_branches_passes(seed):
+    assert run_seed(CHANGING, seed, emit=lambda line: None).failures == []
