@@ -19,11 +19,11 @@ from gossamer.training.inner.checks.pass_check import Trial
 from gossamer.training.inner.compilation import Compilation
 from gossamer.training.inner.execution import completed, micro_batches, rows_in
 from gossamer.training.inner.fast_paths import checked_fast_paths
-from gossamer.training.inner.half_adapters import HalfAdapters
 from gossamer.training.inner.memory.memory_plan import MemoryPlan
 from gossamer.training.inner.model_changes import ModelChanges
 from gossamer.training.inner.precision import HALF_DTYPES, MixedPrecision
 from gossamer.training.models.formats.frozen_linear import share_roundings
+from gossamer.training.models.forward.half_adapters import HalfAdapters
 from gossamer.training.models.streaming.layer_stream import using_weights
 from gossamer.training.models.streaming.loading import stream_of
 from gossamer.training.models.streaming.self_test import check_streaming

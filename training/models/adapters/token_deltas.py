@@ -31,7 +31,7 @@ class TokenDeltas(nn.Embedding):
     """The row of each token of the vocabulary, or -1."""
     is_on = True
     half_weights: tuple[Tensor] | None = None
-    """A copy of ``weight`` in 16 bits, which ``training.inner.half_adapters`` gives to those of the head."""
+    """A copy of ``weight`` in 16 bits, which ``training.models.forward.half_adapters`` gives to those of the head."""
 
     def __init__(self, ids: Sequence[int], like: Tensor) -> None:
         zeros = torch.zeros(len(ids), like.shape[1], device=like.device)
