@@ -20,11 +20,13 @@ from gossamer.node.curve.history import CURVE_FILE
 from gossamer.node.curve.storage import best_path
 from gossamer.node.model.stored_weights import MergeReplay
 from gossamer.node.rules.following import branch_lead
+from gossamer.node.rules.merge_rules import RunMergeRules
 from gossamer.node.rules.plans import is_undone, reads_alike
 from gossamer.node.runs.stored_run import StoredRun
-from gossamer.node.state.account import Account
+from gossamer.node.state.account import Account, SavedSlot
 from gossamer.node.state.checkpoints import Checkpoints
 from gossamer.node.state.unmerged_steps import FILE, UnmergedSteps, read_unmerged
+from gossamer.training.codecs.closing import codec_for
 from gossamer.training.codecs.codec import memory_of, tensor_in
 from gossamer.training.outer.partitions import Partitions
 from gossamer.training.spec.run_spec import RunSpec
@@ -131,16 +133,35 @@ class Carrier:
         if base is None and (base := await self._weights_after(account.record)) is None:
             raise _Incomplete
         change = torch.sub(self.weights_in(state), base, out=base)
-        merged = self._merged_between(account.record, anchor)
+        later = self._merged_between(account.record, anchor)
         for number, shard in enumerate(shards):
-            if shard[0] in merged:
-                tokens[number] = 0
-                for partition in shard:
-                    self.partitions.cut(change, partition).zero_()
+            if not (merges := [each for each in later if shard[0] in each.moved]):
+                continue
+            # As in ``adoption``, the steps after an offer remain if only that offer was merged.
+            offers = [
+                each
+                for each in account.slots
+                if each.parent == merges[0].parent and {*shard} <= {*each.inputs}
+            ]
+            slot = offers[-1] if offers and len(merges) == 1 else None
+            tokens[number] = max(0, account.tokens - slot.tokens[number].stop) if slot else 0
+            for partition in shard:
+                part = self.partitions.cut(change, partition)
+                part.add_(self._decoded(slot, partition)) if slot else part.zero_()
         return _Steps(change, tokens)
 
-    def _merged_between(self, base: MergeRecord | None, anchor: MergeRecord | None) -> set[int]:
-        """After a crash, merges that are newer than the checkpoint may hold its steps. Return their partitions."""
+    def _decoded(self, slot: SavedSlot, partition: int) -> Tensor:
+        """Return the offered pseudo-gradient, which points from the member's weights to their base."""
+        optimizer, data = RunMergeRules.of(self.run.spec).outer.optimizer, slot.inputs[partition]
+        assert optimizer is not None, "only pseudo-gradients have slots"
+        codec, count = (
+            optimizer.for_partition(self.partitions, partition).codec,
+            self.partitions.size(partition),
+        )
+        return codec_for(codec, count, [len(data)]).decode(data, count)
+
+    def _merged_between(self, base: MergeRecord | None, anchor: MergeRecord | None) -> list[MergeRecord]:
+        """After a crash, merges that are newer than the checkpoint may hold its steps. Return those."""
         height, tokens = (base.height, work_of(base.work or (), self.local).tokens) if base else (0, 0)
         records = (each.record for each in self.run.chain.records())
         later = (each for each in records if height < each.height <= (anchor or each).height)
@@ -150,7 +171,7 @@ class Carrier:
             for each in later
             if not each.combines or work_of(each.work or (), self.local).tokens > tokens
         )
-        return {partition for each in new if self.local in included_members(each) for partition in each.moved}
+        return [each for each in new if self.local in included_members(each)]
 
     async def _weights_after(self, record: MergeRecord | None) -> Tensor | None:
         if record is not None:

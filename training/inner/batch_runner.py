@@ -24,6 +24,7 @@ from gossamer.training.inner.model_changes import ModelChanges
 from gossamer.training.inner.precision import HALF_DTYPES, MixedPrecision
 from gossamer.training.models.formats.frozen_linear import share_roundings
 from gossamer.training.models.forward.half_adapters import HalfAdapters
+from gossamer.training.models.forward.packed_inputs import PackedInputs, output_head_of
 from gossamer.training.models.streaming.layer_stream import using_weights
 from gossamer.training.models.streaming.loading import stream_of
 from gossamer.training.models.streaming.self_test import check_streaming
@@ -104,6 +105,9 @@ class BatchRunner:
                 trial.trace()
 
         def check() -> str | None:
+            trial.trace()  # Probes and self-tests that run at their first use read values from the device.
+            if isinstance(trial.batches[0][0], PackedInputs):
+                output_head_of(self._model)
             switch(True)  # These passes are ordinary ones, and the next are recorded.
             return trial.disagreement(switch, has_same_kernels=True)
 

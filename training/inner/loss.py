@@ -4,8 +4,8 @@ With a vocabulary of 150,000, the logits of 4,096 tokens and their gradients tak
 its output head, and each chunk goes through the head, the loss and their backward pass before the next one starts.
 Nothing is computed twice. A batch with few logits takes the ordinary path through the model.
 
-torch's own chunked ``linear_cross_entropy`` is used for plain fp32 heads. In 16 bits it rounds the summed loss to
-that format and, except on CUDA, copies the whole head to fp32.
+torch's own chunked ``linear_cross_entropy`` is used for plain fp32 heads, except on CUDA, where it waits for the
+device. In 16 bits it rounds the summed loss to that format, and copies the whole head to fp32.
 
 Shape suffixes: N tokens, D width, V vocabulary.
 """
@@ -127,7 +127,8 @@ def _chunking(model: Any, batch: Batch, *, is_training: bool) -> tuple[OutputHea
 
 def _suits_torch(head: OutputHead) -> bool:
     is_plain = head.is_linear and type(head.layer) is nn.Linear and head.layer.weight.dtype == torch.float32
-    return is_plain and not needs_parts(head.layer.weight) and hasattr(nn, "LinearCrossEntropyOptions")
+    is_unsuited = head.layer.weight.is_cuda or needs_parts(head.layer.weight)
+    return is_plain and not is_unsuited and hasattr(nn, "LinearCrossEntropyOptions")
 
 
 def _torch_loss(head: OutputHead, hidden_ND: Tensor, targets_N: Tensor, size: int) -> Tensor:

@@ -13,6 +13,7 @@ from benchmarks.throughput.table import TEACHING
 from gossamer.training.chat.decoding import Decoder, with_weights
 from gossamer.training.data.batches.windows import IGNORE_INDEX
 from gossamer.training.devices import graphs
+from gossamer.training.inner import loss
 from gossamer.training.inner.checks import pass_check
 from gossamer.training.inner.execution import completed
 from gossamer.training.inner.language_task import packed_batch
@@ -122,6 +123,11 @@ def test_a_recording_that_fails_later_costs_no_step(jobs, traces, monkeypatch, l
     assert trainer.run_slice(2).loss == pytest.approx(plain.run_slice(2).loss, rel=1e-4)
     assert not trainer.graphs.is_on
     assert [event in each["event"] for each in log_entries if each["log_level"] == "warning"] == [True]
+
+
+def test_the_first_probe_of_the_head_does_not_count_as_a_use_of_the_host(jobs, traces, monkeypatch):
+    monkeypatch.setattr(loss, "SMALL_VOCABULARY_LOGITS", 2048)
+    recording(jobs["documents"])
 
 
 def test_a_model_that_reads_a_value_is_not_recorded(jobs, traces, log_entries):

@@ -136,7 +136,7 @@ def _can_fuse(layer: Any, inputs: Tensor) -> bool:
 
 
 def _adapter_of(layer: Any) -> tuple[Tensor, Tensor, float]:
-    """Return both matrices and their scale. ``training.models.forward.half_adapters`` may have provided scaled copies."""
+    """Return both matrices and their scale. ``half_adapters.py`` may have provided scaled copies."""
     if (copies := getattr(layer, "half_weights", None)) is not None:
         return copies[0], copies[1], 1.0
     return layer.lora_A[ADAPTER].weight, layer.lora_B[ADAPTER].weight, layer.scaling[ADAPTER]
