@@ -26,6 +26,7 @@ from gossamer.node.runs.stored_run import StoredRun
 from gossamer.node.state.account import Account, SavedSlot
 from gossamer.node.state.checkpoints import Checkpoints
 from gossamer.node.state.unmerged_steps import FILE, UnmergedSteps, read_unmerged
+from gossamer.node.weights.merging.adoption import merged_tokens
 from gossamer.training.codecs.closing import codec_for
 from gossamer.training.codecs.codec import memory_of, tensor_in
 from gossamer.training.outer.partitions import Partitions
@@ -130,6 +131,8 @@ class Carrier:
         if not (any(tokens) or is_ahead):
             return None
         base = await self._weights_after(anchor) if is_ahead else None
+        if base is not None and anchor and account.record:
+            tokens = [each + max(0, merged_tokens(anchor, account.record, self.local)) for each in tokens]
         if base is None and (base := await self._weights_after(account.record)) is None:
             raise _Incomplete
         change = torch.sub(self.weights_in(state), base, out=base)
