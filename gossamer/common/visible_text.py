@@ -7,13 +7,14 @@ REPLACEMENT = "\N{REPLACEMENT CHARACTER}"
 _UNSAFE_CATEGORIES = ("Cc", "Cs", "Co", "Zl", "Zp")
 _REORDERING = frozenset(map(chr, (*range(0x202A, 0x202F), *range(0x2066, 0x206A), 0xFEFF)))
 """They would change the direction of the text that follows the line."""
+_EMOJI = range(0x1F000, 0x1FB00)
 
 
 def visible(text: str, replacement: str = REPLACEMENT) -> str:
     """Replace the characters that could control a terminal, or let one Latin word pass for another.
 
     Joiners and other marks without a width stay beside a character beyond ASCII, because many scripts and emoji need
-    them. So do characters that this version of Unicode does not know yet.
+    them. So do emoji that this version of Unicode does not know yet.
     """
     if text.isprintable():
         return text
@@ -29,6 +30,8 @@ def check_visible(text: str, what: str) -> None:
 
 def _is_safe(text: str, at: int) -> bool:
     category = unicodedata.category(text[at])
+    if category == "Cn":
+        return ord(text[at]) in _EMOJI
     if category != "Cf":
         return category not in _UNSAFE_CATEGORIES
     around = text[max(0, at - 1) : at] + text[at + 1 : at + 2]

@@ -92,8 +92,8 @@ class ShownRow(msgspec.Struct, frozen=True):
     kind: str
     label: str
     text: str
-    quote: str
-    after: str
+    quote: str = ""
+    after: str = ""
 
 
 class Figure(msgspec.Struct, frozen=True):

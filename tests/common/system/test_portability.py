@@ -6,6 +6,8 @@ from collections.abc import Iterator
 from tests.sources import ROOT, source_files
 
 SYSTEM = ROOT / "gossamer" / "common" / "system"
+ON_PATH = ROOT / "gossamer" / "installer" / "on_path.py"
+"""It runs before the package is installed, and starts a session only for a shell of Linux or macOS."""
 INSTEAD = {"os.open": "files.open_descriptor", "os.kill": "the module processes", "os.execvp": "subprocess"}
 
 
@@ -30,7 +32,7 @@ def test_only_the_system_package_makes_such_calls() -> None:
     found = [
         f"{file.relative_to(ROOT)}:{line}: {advice}"
         for file in source_files()
-        if file.parent != SYSTEM
+        if file.parent != SYSTEM and file != ON_PATH
         for line, advice in problems_in(file.read_text("utf-8"))
     ]
     assert found == []

@@ -3,6 +3,7 @@
 import contextlib
 import dataclasses
 import random
+import unicodedata
 
 import msgspec
 import pytest
@@ -12,6 +13,7 @@ from structlog.testing import CapturingLogger
 from gossamer.cli.views.status import status_text
 from gossamer.common.background import open_service_nursery
 from gossamer.common.errors import CallRefused
+from gossamer.common.visible_text import visible
 from gossamer.gossip.presence.messages import PRESENCE_PROTOCOL, Presence, WantPresence
 from gossamer.gossip.presence.names import check_display_name, trusted_name
 from gossamer.gossip.presence.start_gate import ANSWER_WAIT_S, GateState, StartGate
@@ -266,7 +268,8 @@ def test_accepted_names_are_printable_and_have_no_markup():
         name = "".join(chr(rng.randrange(rng.choice([0x80, 0x3000, 0x110000]))) for _ in range(2))
         with contextlib.suppress(ValueError):
             check_display_name(name)
-            assert name.isprintable()
+            assert visible(name) == name
+            assert not {unicodedata.category(char) for char in name} & {"Cc", "Cs", "Co", "Zl", "Zp"}
             assert not set(name) & set('<>[]&\\`*"')
 
 

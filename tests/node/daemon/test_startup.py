@@ -78,7 +78,7 @@ async def test_node_reports_progress_while_fetching_its_model(home: Home, tmp_pa
     result: list[object] = []
     async with trio.open_nursery() as nursery:
         nursery.start_soon(collect_result, main, result)
-        status = await wait_for_activity(home, "fetching the base model: bytes ")
+        status = await wait_for_activity(home, "fetching the base model: size ")
         assert (status.phase, status.run_id, status.steps_total) == ("starting", run_id(spec).hex(), 20)
         assert dict(status_lines(status))["run"].endswith(f"starting[/]: {status.doing}")
         invited = await ask(home.control_socket, "invite", MakeInvite())

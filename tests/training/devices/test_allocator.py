@@ -12,7 +12,7 @@ import torch
 from gossamer.node.trainer.device_team import DeviceTeam
 from gossamer.training.devices import allocator, pinning
 from gossamer.training.devices.pinning import HostMemory
-from gossamer.training.inner import language_task
+from gossamer.training.inner import execution
 from gossamer.training.inner.planner import MEMORY_SHARE
 from gossamer.training.models.forward import separate_documents
 from gossamer.training.spec.sections import TrainSpec
@@ -77,12 +77,15 @@ def test_only_an_apple_gpus_cache_is_emptied(monkeypatch):
 @pytest.mark.parametrize("name", ["Llama 3", "Granite 4 (Mamba)"])
 def test_rounded_shapes_do_not_change_the_results(tmp_path, monkeypatch, name):
     run, results = make_run(tmp_path, FAMILIES[name]), []
-    monkeypatch.setattr(language_task, "SPARSE_LOGITS_BELOW", 1.1)
+    monkeypatch.setattr(execution, "SPARSE_LOGITS_BELOW", 1.1)
     for multiple in (1, 4):
-        for module in (language_task, separate_documents):
+        for module in (execution, separate_documents):
             monkeypatch.setattr(module, "shape_multiple", lambda _, multiple=multiple: multiple)
         trainer = run.trainer("cpu")
-        assert all(len(trainer.task.batch(number)[1]) % multiple == 0 for number in range(5))
+        batches = (
+            execution.completed(trainer.task.batch(n), trainer.task.model, trainer.device) for n in range(5)
+        )
+        assert all(len(targets) % multiple == 0 for _, targets in batches)
         results.append((trainer.evaluate(), trainer.held_out_sample().digest, *gradient_of(trainer)))
     (held_out, digest, loss, gradient), rounded = results
     assert rounded[:3] == (pytest.approx(held_out, rel=1e-4), digest, pytest.approx(loss, rel=1e-4))

@@ -36,6 +36,7 @@ class _LinearClassifier(nn.Module):
 class SyntheticTask:
     """A task with random examples and labels. There is nothing to learn, but every probe measures a slope."""
 
+    device = torch.device("cpu")
     unit = "example"
     batch_tokens = 1
     summary = ""

@@ -379,7 +379,8 @@ class TableHead(NamedTuple):
     def of(cls, file: TextFile) -> TableHead:
         with file.open() as stream:
             lines = list(islice(stream, HEADER_ROWS_MAX))
-        csv.field_size_limit(sum(map(len, lines)) + 1)  # With the wrong delimiter, it may all be one cell.
+        # With the wrong delimiter, it may all be one cell. The limit applies to the whole process.
+        csv.field_size_limit(max(csv.field_size_limit(), sum(map(len, lines)) + 1))
         delimiters = list(DELIMITERS)
         if format_of(uncompressed_name(file.path.name)) == ".tsv":
             delimiters.sort(key=lambda delimiter: delimiter != "\t")

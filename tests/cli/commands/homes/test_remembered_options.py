@@ -140,8 +140,8 @@ def test_a_refused_join_leaves_no_options(gossamer, home, monkeypatch):
 
     monkeypatch.setattr(launch, "serve", refuse)
     done = gossamer("join", Invite(run=b"r" * 32, addresses=(ENTRY,)).format(), "--epsilon", "1")
-    assert done.code == 0, done.err
-    assert not home.run_folder(bytes(32)).exists()
+    assert "nobody answers" in done.err
+    assert not home.run_folder(b"r" * 32).exists()
 
 
 def test_a_path_that_cannot_be_stored_costs_no_other_option(gossamer, starts):

@@ -63,6 +63,7 @@ async def node_handlers(runtime: Runtime, spec: RunSpec) -> dict[str, Handler]:
         name="",
         attach=Mock(),
         earlier=None,
+        plans=MagicMock(),
         run_folder=Mock(),
     ).handlers()
 

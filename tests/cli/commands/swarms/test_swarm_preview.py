@@ -25,6 +25,7 @@ from gossamer.common import cbor
 from gossamer.common.errors import CallRefused, MalformedMessage
 from gossamer.common.formatting import format_bytes
 from gossamer.common.limits import Limits
+from gossamer.common.visible_text import visible
 from gossamer.gossip.discovery.messages import (
     ADVERTS_PROTOCOL,
     HELLO_PROTOCOL,
@@ -284,7 +285,7 @@ def test_any_overview_is_refused_or_printed_safely(
         _preview(run_id(SPEC), SPEC, Visit(overview=received), about), NodeConfig(), str
     ).split("\n")
     assert len(lines) <= 11
-    assert all(line.isprintable() and len(line) < 500 for line in lines)
+    assert all(visible(line) == line and len(line) < 500 for line in lines)
 
 
 def test_a_finished_run_in_one_byte_mode_is_not_described_as_closed() -> None:
