@@ -57,7 +57,8 @@ async def test_a_visitor_learns_the_progress_and_the_traffic_without_joining(aut
         overview = found.overview
         assert found.spec == canonical_bytes(SPEC)
         assert (overview.state, overview.members, overview.trained) == ("training", 2, 10)
-        assert before <= overview.step <= max(node.step for node in nodes)
+        # The run's progress is extrapolated from heartbeats, so it may include a step that is under way.
+        assert before <= overview.step <= max(node.step for node in nodes) + 1
         steps_s = SPEC.exchange.every_steps / nodes[0].steps_per_s
         assert 0 < overview.bytes_per_day <= 1.5 * overview.merge_bytes * DAY_S / steps_s
         assert overview.merge_bytes > sum(nodes[0].mode.shape.updates)

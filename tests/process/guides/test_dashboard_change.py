@@ -48,6 +48,7 @@ def test_a_page_keeps_its_curve_and_its_buttons_across_a_change_and_its_repair(t
         page.get_by_label("question").fill("file 1")
         page.evaluate(RECORD_STATES)
 
+        status_when(node, lambda now: now.last_merge)
         done = gossamer("train", "change", "--learning-rate=1", "--yes", "--home=ada")
         assert "may ruin the model" in done.stderr
         status = status_when(node, lambda now: len(now.changes) == 2 and now.last_merge)

@@ -4,7 +4,8 @@ import json
 import os
 import subprocess
 import sys
-from collections import Counter
+from collections import defaultdict
+from itertools import dropwhile
 from pathlib import Path
 
 import psutil
@@ -118,15 +119,14 @@ async def test_two_nodes_yield_to_the_battery_and_a_game_but_not_to_each_other(h
 
 
 async def merged_tokens(node):
-    run, tokens = node.home.remembered_run(), Counter()
+    run, weights = node.home.remembered_run(), defaultdict(list)
     chain = MergeChain(LocalDisk(node.home.run_folder(run)), run=run, limits=Limits())
     await chain.read()
     for committed in chain.records():
-        # A contribution without any steps has the weight 1.
-        tokens.update(
-            {entry.peer: entry.weight for entry in committed.record.contributors if entry.weight > 1}
-        )
-    return tokens
+        for entry in committed.record.contributors:
+            weights[entry.peer].append(entry.weight)
+    # A contribution without any steps borrows one token from the next one that has some.
+    return {peer: sum(dropwhile(lambda weight: weight == 1, each[::-1])) for peer, each in weights.items()}
 
 
 async def test_a_node_starts_paused_on_battery_and_trains_at_low_priority_if_told_to(home_pc):
