@@ -6,6 +6,7 @@ from pathlib import Path
 
 import msgspec
 
+from gossamer.common.coverage import epoch_limit_text
 from gossamer.common.formatting import format_bytes, pluralize, rough_duration
 from gossamer.common.system import shell
 from gossamer.node.data_text import general_text_remedy, share_text, shared_text
@@ -457,7 +458,7 @@ def _epoch_limit_text(length: Length) -> str:
         return "more members read more, to reach about one machine's loss sooner; --epochs fixes the amount"
     return (
         "however many members divide it, the run ends once they have read"
-        f" {length.epochs_max:,g} {'epoch' if length.epochs_max == 1 else 'epochs'} together"
+        f" {epoch_limit_text(length.epochs_max)} together"
     )
 
 

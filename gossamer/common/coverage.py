@@ -11,6 +11,12 @@ def epochs_text(epochs: float) -> str:
     return f"{100 * epochs:.3g}%" if epochs < 1 else f"{epochs:,.2f} epochs"
 
 
+def epoch_limit_text(epochs: float) -> str:
+    """Describe a run's limit, which is often a whole number."""
+    number = f"{float(f'{epochs:.3g}'):,g}"
+    return f"{number} {'epoch' if number == '1' else 'epochs'}"
+
+
 def coverage_text(members: Iterable[tuple[str, float]]) -> str:
     """List each member's label and how much of its data was read, least first."""
     ordered = sorted(members, key=lambda member: member[1])

@@ -38,7 +38,11 @@ def trusted_name(name: str) -> str:
 
 
 def member_label(peer: str, name: str) -> str:
-    """Return the label shown for a member. Names are not unique, so it always includes the end of the peer id."""
+    """Return the label shown for a member. Names are not unique, so it always includes the end of the peer id.
+
+    Labels stand in sentences that suggest commands, so a name never spells one.
+    """
+    name = name.replace("gossamer ", "gossamer\N{NO-BREAK SPACE}")
     return f"{name} ({shown_id(peer)})" if name else shown_id(peer)
 
 

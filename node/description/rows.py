@@ -3,7 +3,7 @@
 from collections.abc import Callable, Mapping, Sequence
 from typing import Literal, NamedTuple
 
-from gossamer.common.coverage import WHOLE_RUN, apart_text, coverage_text, epochs_text
+from gossamer.common.coverage import WHOLE_RUN, apart_text, coverage_text, epoch_limit_text, epochs_text
 from gossamer.common.formatting import (
     duration,
     format_bytes,
@@ -294,8 +294,7 @@ def _reading_text(reading: DataReading, unit: str) -> str:
     if reading.members > 1:
         text += f", divided among {reading.members:,} members"
     if reading.epochs_max:
-        epochs = "epoch" if reading.epochs_max == 1 else "epochs"
-        text += f"; the run ends after at most {reading.epochs_max:,g} {epochs}"
+        text += f"; the run ends after at most {epoch_limit_text(reading.epochs_max)}"
     if reading.left_out:
         text += f"; left out so far: {one_line(reading.left_out)}"
     if reading.step_share < 1:

@@ -1,5 +1,6 @@
 """Phrases about a node and its run."""
 
+import re
 from collections import Counter
 from collections.abc import Mapping, Sequence
 
@@ -94,8 +95,8 @@ def unmerged_text(unmerged: Mapping[str, int]) -> str:
 
 
 def one_line(text: str) -> str:
-    """Collapse ``text``, which may come from a peer, into one line without control characters."""
-    return visible(" ".join(text.split()))
+    """Collapse ``text``, which may come from a peer, into one line without control characters. No-break spaces stay."""
+    return visible(re.sub(r"[^\S\xa0\u202f]+", " ", text).strip())
 
 
 def short(peer: str) -> str:

@@ -6,6 +6,7 @@ from collections.abc import Iterator, Sequence
 from msgspec import UNSET
 from msgspec.structs import replace
 
+from gossamer.common.coverage import epoch_limit_text
 from gossamer.common.formatting import format_bytes, pluralize
 from gossamer.training.spec.card import NO_CARD
 from gossamer.training.spec.earlier import EarlierMember, EarlierSource
@@ -148,7 +149,8 @@ def _named(source: SharedDataSpec, spec: RunSpec) -> str:
 def _facts(spec: RunSpec) -> dict[str, str]:
     epochs = spec.shared_data and spec.shared_data.epochs
     return {
-        "length": pluralize(spec.train.steps, "more step") + (f" or {epochs:.3g} epochs" if epochs else ""),
+        "length": pluralize(spec.train.steps, "more step")
+        + (f" or {epoch_limit_text(epochs)}" if epochs else ""),
         "rate": f"{spec.optimizer.learning_rate:.3g}",
         "asks": " / ".join(spec.questions) or "the usual questions",
     }

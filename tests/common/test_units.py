@@ -7,6 +7,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from gossamer.common.coverage import epoch_limit_text
 from gossamer.common.units import Period, parse_bytes
 
 
@@ -50,3 +51,11 @@ def test_another_period_or_a_rounding_to_unlimited_is_refused(text: str, per: Pe
 def test_any_text_is_a_count_or_a_value_error(text: str, per: Period | None) -> None:
     with contextlib.suppress(ValueError):
         assert parse_bytes(text, per) >= 0
+
+
+@pytest.mark.parametrize(
+    ("epochs", "text"),
+    [(1.02117, "1.02 epochs"), (1.0004, "1 epoch"), (4, "4 epochs"), (1500, "1,500 epochs")],
+)
+def test_a_limit_of_epochs_is_rounded(epochs, text):
+    assert epoch_limit_text(epochs) == text

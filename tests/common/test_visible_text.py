@@ -13,6 +13,7 @@ WRITING = {
     "Malayalam": "അവന്\u200d",
     "Khmer": "សួស្តី\u200bពិភពលោក",
     "Mongolian": "ᠬᠠᠷ\u180eᠠ",
+    "a Mongolian suffix": "ᠮᠣᠩᠭᠣᠯ\u202fᠤᠨ",
     "Tibetan": "བཀྲ་ཤིས",
     "Hebrew": "בן־גוריון",
     "Catalan": "Gal·la",

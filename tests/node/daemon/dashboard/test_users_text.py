@@ -11,7 +11,7 @@ from gossamer.node.daemon.monitoring.activity import ACTIVITY
 from gossamer.node.home.disk import LocalDisk
 from gossamer.node.result.comparison import Comparison
 from gossamer.node.result.report import run_result
-from gossamer.node.status import FinishVotes, NoticeStatus
+from gossamer.node.status import FinishVotes, NoticeStatus, StewardStatus
 from gossamer.training.privacy.spent import PrivacySpent
 from tests.cli.fake_node import PEERS, status_of
 from tests.node.daemon.dashboard.canned import ScriptedSource, member, running_dashboard, watched
@@ -55,6 +55,15 @@ def test_a_notice_that_names_a_command_stays_text(chromium):
         assert page.locator(".row-notice dd").inner_text() == f"Bo (BBBBBBBB): {text} (5s ago)"
         assert page.locator(".row-notice code").count() == 0
         assert page.locator(".row-train code").text_content().endswith("gossamer eval --home h")
+
+
+def test_a_name_that_spells_a_command_stays_text(chromium):
+    stewards = StewardStatus(peers=[B])
+    subject = ScriptedSource([watched(peers=[member(B, name="gossamer stop")], stewards=stewards)])
+    with running_dashboard(subject, adapt_commands=ADAPT) as url, window(chromium, url) as page:
+        row = page.locator(".row-stewards dd")
+        assert row.inner_text().split()[:3] == ["gossamer", "stop", "(BBBBBBBB)"]
+        assert row.locator("code").count() == 0
 
 
 def test_a_notice_keeps_its_joiners_and_its_direction(chromium):
