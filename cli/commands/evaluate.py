@@ -169,8 +169,13 @@ def _score_run(
     home, kind = common.home, which and model_kind(which)
 
     def from_disk(run: PastRun) -> list[ScoreRow]:
+        from gossamer.node.trainer.stored_evaluation import load_rounded
+
         config = load_run_config(home, run.id, os.environ, flags).config
-        return scoring.score_stored(common, run, kind, replace(job, config=config))
+        # --columns describes the scored data, and not the run's.
+        of_run_data = load_run_config(home, run.id, os.environ, flags | {"columns": None}).config
+        load = partial(load_rounded, home, run, of_run_data)
+        return scoring.score_stored(common, run, kind, replace(job, config=config), load)
 
     on_node = partial(scoring.score_on_node, common, kind, job)
     rows = of_run(common, name, on_node, from_disk, "or name the models to score: --model NAME")

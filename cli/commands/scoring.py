@@ -22,7 +22,7 @@ from gossamer.node.downloads.hub_data import local_data
 from gossamer.node.downloads.progress import TimeLeft
 from gossamer.node.home.config import NodeConfig
 from gossamer.node.model.named_models import NamedModel, check_has_adapters, context_of_exports
-from gossamer.node.model.scoring import ScoreJob
+from gossamer.node.model.scoring import LoadRounded, ScoreJob
 from gossamer.node.model.weights import ModelKind
 from gossamer.node.planning.data_files import detect_source, locate_data
 from gossamer.node.result.score_table import Scored, ScoreRow, score_rows
@@ -79,10 +79,10 @@ def score_named(
 
 
 def score_stored(
-    common: CommandContext, run: PastRun, which: ModelKind | None, job: ScoreJob
+    common: CommandContext, run: PastRun, which: ModelKind | None, job: ScoreJob, load_rounded: LoadRounded
 ) -> list[ScoreRow]:
     common.doing("loading the model")
-    return _with_names(trio.run(job.score_stored, common.home, run, which))
+    return _with_names(trio.run(job.score_stored, common.home, run, which, load_rounded))
 
 
 def score_on_node(common: CommandContext, which: ModelKind | None, job: ScoreJob) -> list[ScoreRow]:

@@ -8,9 +8,10 @@ from rich.text import Text
 from gossamer.cli.views.model_text import model_text
 from gossamer.common.formatting import format_bytes, pluralize
 from gossamer.node.result.comparison import DOCUMENTS_MIN
-from gossamer.node.result.score_table import ScoreRow
+from gossamer.node.result.score_table import ORIGINAL, ScoreRow
 
 _WORDS = {"improved": " better", "worse": " worse"}
+_PRECISIONS = {ORIGINAL: "the original precision"}
 
 
 def score_table(rows: Sequence[ScoreRow]) -> Table:
@@ -35,7 +36,10 @@ def score_notes(rows: Sequence[ScoreRow]) -> Iterator[str]:
     first = rows[0]
     amounts = [format_bytes(first.bytes)] * bool(first.bytes)
     amounts += [pluralize(first.pairs, "sentence pair")] * bool(first.pairs)
-    settings = [f"{row.precision} with a context of {row.context:,} tokens" for row in rows]
+    settings = [
+        f"{_PRECISIONS.get(row.precision, row.precision)} with a context of {row.context:,} tokens"
+        for row in rows
+    ]
     how = settings[0] if len(set(settings)) == 1 else f"{'; '.join(settings)}, in this order"
     yield f"scored   {' and '.join(amounts) or 'nothing'}, in {how}"
     if len(rows) > 1:

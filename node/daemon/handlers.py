@@ -62,7 +62,7 @@ from gossamer.node.node import Node
 from gossamer.node.params import Params
 from gossamer.node.peers import stewards
 from gossamer.node.progress.pause import check_pausable, check_trains
-from gossamer.node.result.score_table import Scored, ScoreRow, rows_of_run, score_rows
+from gossamer.node.result.score_table import ORIGINAL, Scored, ScoreRow, rows_of_run, score_rows
 from gossamer.node.runs.trained_precision import rounding_of_base
 from gossamer.node.status import (
     FinishVotes,
@@ -270,8 +270,9 @@ class NodeHandlers(ContactHandlers):
         command = ScoreSample(await in_thread(Sample.read, Path(request.path)), request.context)
 
         async def scored(kind: str, weights: Mapping[str, Tensor]) -> Scored:
-            scores = await self._model.ask(command, Scores, weights)
-            return Scored(kind, self._model.facts.base_precision or "fp32", scores)
+            scores, is_original = await self._model.ask(command, tuple[Scores, bool], weights)
+            held = self._model.facts.base_precision or "fp32"
+            return Scored(kind, ORIGINAL if is_original else held, scores)
 
         which, weights = await read_weights(self._node, request.which)
         own, start = await scored(which, weights.tensors), None

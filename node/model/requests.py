@@ -85,7 +85,7 @@ class StopMeasuring(_Request, frozen=True):
 
 
 class ScoreSample(_Request, frozen=True):
-    """-> Scores: those of the weights on other data than the run's."""
+    """-> tuple[Scores, bool]: what ``HeldOutScorer.score`` returns for other data than the run's."""
 
     sample: Sample
     context: int | None

@@ -1,13 +1,16 @@
 """Scores models that no node holds: those that the user names, or a stored run and its base."""
 
-from collections.abc import Callable, Mapping
+from collections.abc import Awaitable, Callable, Mapping
+from contextlib import nullcontext
 from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any
 
+import structlog
 import torch
 from torch import Tensor
 
+from gossamer.common.errors import GossamerError
 from gossamer.common.out_of_memory import explain_out_of_memory
 from gossamer.node.base.base import build_builtin_model
 from gossamer.node.downloads.files import FOLDER
@@ -18,19 +21,20 @@ from gossamer.node.model.frozen_base import frozen_base_on
 from gossamer.node.model.last_result import stored_initial_weights, stored_pretrained, stored_tensors
 from gossamer.node.model.named_models import NamedModel
 from gossamer.node.model.weights import ModelKind
-from gossamer.node.result.score_table import Scored, ScoreRow, rows_of_run, score_rows
+from gossamer.node.result.score_table import ORIGINAL, Scored, ScoreRow, rows_of_run, score_rows
 from gossamer.node.runs.past_runs import PastRun
 from gossamer.node.runs.stored_run import StoredRun
-from gossamer.node.runs.trained_precision import trained_precision
+from gossamer.node.runs.trained_precision import rounding_of_base, trained_precision
 from gossamer.training.data.evaluation.sample import Sample
 from gossamer.training.devices.selection import resolve_device
 from gossamer.training.inner.batch_runner import plain_runner
+from gossamer.training.inner.document_losses import HeldOutScorer, exported_base
 from gossamer.training.inner.scoring.context import SCORING_REMEDY, run_context, scored_context
 from gossamer.training.inner.scoring.passages import BytePassages, PassageEncoder, TokenPassages
 from gossamer.training.inner.scoring.scorer import TextScorer
 from gossamer.training.inner.scoring.windows import BATCH_TOKENS
 from gossamer.training.layout import ParameterLayout
-from gossamer.training.models.formats.table import dtype_of
+from gossamer.training.models.formats.table import BaseDtype, dtype_of
 from gossamer.training.models.forward.packed_inputs import take_packed_inputs
 from gossamer.training.models.tuning.tuned_model import TunedModel
 from gossamer.training.spec.models import HuggingFaceSpec
@@ -39,6 +43,11 @@ from gossamer.training.tokens.tokenization import ModelEncoder
 START = "the start of the last run"
 PASS_ROWS = 32
 """This many sequences share each pass over streamed layers, unless they do not fit."""
+
+type LoadRounded = Callable[[BaseDtype], Awaitable[HeldOutScorer]]
+"""Loads the run with its own data, on which an export would choose its base."""
+
+log = structlog.get_logger()
 
 
 @dataclass(frozen=True, slots=True)
@@ -63,16 +72,28 @@ class ScoreJob:
             scorer = _scorer(model, TokenPassages(encoder), device, context)
             return self._score(named.name, frozen.dtype, scorer, {})
 
-    async def score_stored(self, home: Home, run: PastRun, which: ModelKind | None) -> list[ScoreRow]:
+    async def score_stored(
+        self, home: Home, run: PastRun, which: ModelKind | None, load_rounded: LoadRounded
+    ) -> list[ScoreRow]:
         """Return the rows of the run's base and of ``which``. They are named by their kinds."""
         stored = await StoredRun.open(home, run)
+        rounding, chosen = rounding_of_base(home.run_folder(run.id)), dtype_of(self.config.base_precision)
+        if chosen and chosen != rounding:
+            rounding = None  # All rows then have the chosen precision.
         with explain_out_of_memory("scoring the model", remedy=SCORING_REMEDY):
-            scorer, tuned = await self._load_stored(home, run)
+            judge = await _judge(load_rounded, rounding) if rounding and not run.spec.privacy else None
+            scorer, tuned = await self._load_stored(home, run, chosen or rounding, judge)
             layout = ParameterLayout.of(scorer.model, run.spec.exchange.fragments)
             read = partial(stored_tensors, home, stored, tuned, layout)
             precision = (tuned and tuned.base_precision) or "fp32"
             which, weights = await choose_weights(which, stored.chosen_best, read)
-            score = partial(self._score, precision=precision, scorer=scorer)
+
+            def score(name: str, weights: Mapping[str, Tensor]) -> Scored:
+                with (
+                    exported_base(scorer.model, weights, judge) if rounding else nullcontext() as is_original
+                ):
+                    return self._score(name, ORIGINAL if is_original else precision, scorer, weights)
+
             if which == "base":
                 return score_rows([score(which, weights=weights)])
             base, start = score("base", weights=await read("base")), None
@@ -80,16 +101,21 @@ class ScoreJob:
                 start = score(START, weights=await stored_initial_weights(home, run, tuned, layout))
             return rows_of_run(base, start, score(which, weights=weights))
 
-    async def _load_stored(self, home: Home, run: PastRun) -> tuple[TextScorer, TunedModel | None]:
+    async def _load_stored(
+        self, home: Home, run: PastRun, dtype: BaseDtype | None, judge: HeldOutScorer | None
+    ) -> tuple[TextScorer, TunedModel | None]:
         spec, device, run_folder = run.spec, resolve_device(self.config.device), home.run_folder(run.id)
         if not isinstance(spec.model, HuggingFaceSpec):
             context = run_context(spec, None, self.context)
             return _scorer(build_builtin_model(spec).to(device), BytePassages(), device, context), None
         pretrained, folder = await stored_pretrained(home, run), run_folder / FOLDER
         context = run_context(spec, pretrained, self.context)
+        if judge:  # The device may have no room for a second copy.
+            assert isinstance(judge.task, TunedModel)
+            return judge.text_scorer(context), judge.task
         plain = spec.shared_data.plain_completions if spec.shared_data else self.config.plain_completions
         encoder = ModelEncoder(pretrained, plain_completions=plain)
-        dtype = dtype_of(self.config.base_precision) or trained_precision(run_folder, device.type)
+        dtype = dtype or trained_precision(run_folder, device.type)
         frozen = frozen_base_on(device, pretrained, folder, dtype, may_quantize=False)
         tuned = TunedModel(spec, pretrained, encoder.template, device=device, folder=folder, frozen=frozen)
         return _scorer(tuned.model, TokenPassages(encoder), device, context), tuned
@@ -97,6 +123,14 @@ class ScoreJob:
     def _score(self, name: str, precision: str, scorer: TextScorer, weights: Mapping[str, Tensor]) -> Scored:
         scorer = replace(scorer, progress=partial(self.progress, name))
         return Scored(name, precision, scorer.score_sample(weights, self.sample))
+
+
+async def _judge(load_rounded: LoadRounded, dtype: BaseDtype) -> HeldOutScorer | None:
+    try:
+        return await load_rounded(dtype)
+    except GossamerError as error:
+        log.info("the adapters are scored on the rounded base, as they would be exported", reason=error.what)
+        return None
 
 
 def _scorer(model: Any, encoder: PassageEncoder, device: torch.device, context: int) -> TextScorer:

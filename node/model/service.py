@@ -110,7 +110,8 @@ class ModelService:
                     self._spec, self._language.pretrained if self._language else None, wanted
                 )
                 with explain_out_of_memory("scoring the model", remedy=SCORING_REMEDY):
-                    return self._scorer.score(weights or self._untrained(), sample, context)
+                    weights = weights or self._untrained()
+                    return self._scorer.score(weights, sample, context, may_compare=not self._spec.privacy)
             case CompareBases():
                 return self._scorer.compare_bases(weights)
             case AnswerHeldOut():

@@ -13,6 +13,9 @@ from gossamer.node.status import Verdict
 if TYPE_CHECKING:
     from gossamer.training.inner.scoring.scorer import Scores
 
+ORIGINAL = "original"
+"""The precision of a row that was scored on the original weights of a base that the run holds rounded."""
+
 
 class Scored(NamedTuple):
     model: str

@@ -67,8 +67,12 @@ async def compare_stored_bases(
     home: Home, run: PastRun, config: NodeConfig, dtype: BaseDtype, weights: Mapping[str, Tensor]
 ) -> BaseLosses:
     """Raises GossamerError."""
-    scorer = await _load(home, run, replace(config, base_precision=setting_of(dtype)))
-    return scorer.compare_bases(weights)
+    return (await load_rounded(home, run, config, dtype)).compare_bases(weights)
+
+
+async def load_rounded(home: Home, run: PastRun, config: NodeConfig, dtype: BaseDtype) -> HeldOutScorer:
+    """Load the run with its data, and its base model in ``dtype``. Raises GossamerError."""
+    return await _load(home, run, replace(config, base_precision=setting_of(dtype)))
 
 
 async def _load(home: Home, run: PastRun, config: NodeConfig) -> HeldOutScorer:

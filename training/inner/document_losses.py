@@ -2,7 +2,7 @@
 
 import math
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from contextlib import closing
+from contextlib import closing, contextmanager, suppress
 from functools import cached_property, partial
 from itertools import chain
 
@@ -12,7 +12,7 @@ import structlog
 import torch
 from blake3 import blake3
 from msgspec.structs import astuple, replace
-from torch import Tensor
+from torch import Tensor, nn
 
 from gossamer.common.errors import GossamerError
 from gossamer.common.formatting import pluralize
@@ -118,6 +118,32 @@ class Unwanted(Exception):
     """Ends a measurement that the node no longer waits for."""
 
 
+@contextmanager
+def exported_base(
+    model: nn.Module, weights: Mapping[str, Tensor], judge: HeldOutScorer | None
+) -> Iterator[bool]:
+    """Meanwhile, a rounded ``model`` has its original base if ``weights`` are untrained, or if their export gets it.
+
+    Yields whether it has. ``judge`` holds ``model``. Unless it can compare the bases, the export gets the rounded one.
+    """
+    stream = stream_of(model)
+    if stream is None or not stream.reader.is_quantized or not _needs_original(weights, judge):
+        yield False
+        return
+    with stream.reader.as_exported(is_rounded=False):
+        yield True
+
+
+def _needs_original(weights: Mapping[str, Tensor], judge: HeldOutScorer | None) -> bool:
+    is_untrained = lora.change_nothing(weights)
+    if judge:
+        with suppress(GossamerError):
+            bases = judge.compare_bases(weights)
+            cost = bases.rounded - bases.original
+            return (abs(cost) if is_untrained else cost) > ROUNDING_IGNORED
+    return is_untrained
+
+
 class HeldOutScorer:
     """Remembers its latest results, so that a run's result repeats none of the passes that the node has made."""
 
@@ -144,9 +170,12 @@ class HeldOutScorer:
         """
         return self._remembered(weights, Scores, partial(self._as_exported, weights))
 
-    def score(self, weights: Mapping[str, Tensor], sample: Sample, context: int) -> Scores:
-        """Score other data than the run's. Raises GossamerError."""
-        return self._text_scorer(context).score_sample(weights, sample)
+    def score(
+        self, weights: Mapping[str, Tensor], sample: Sample, context: int, *, may_compare: bool
+    ) -> tuple[Scores, bool]:
+        """Score other data than the run's, and tell whether on the original of a rounded base. Raises GossamerError."""
+        with exported_base(self.task.model, weights, self if may_compare else None) as is_original:
+            return self.text_scorer(context).score_sample(weights, sample), is_original
 
     def compare_bases(self, weights: Mapping[str, Tensor]) -> BaseLosses:
         """The task must hold its base model in a quantized format. Raises GossamerError."""
@@ -190,7 +219,7 @@ class HeldOutScorer:
                 chat_format, task.model, taught=taught, language=Language.of(texts(task.held_out_texts()))
             )
 
-    def _text_scorer(self, context: int) -> TextScorer:
+    def text_scorer(self, context: int) -> TextScorer:
         task = self.task
         encoder = task.passage_encoder if isinstance(task, LanguageTask) else BytePassages()
         return TextScorer(task.model, encoder, task.device, context, self._runner, self._show_scored)
@@ -217,17 +246,11 @@ class HeldOutScorer:
         return losses
 
     def _as_exported(self, weights: Mapping[str, Tensor]) -> DocumentLosses:
-        stream = stream_of(self.task.model)
-        if stream is None or not stream.reader.is_quantized or not self._needs_original(weights):
-            return self._add_scores(weights, self.losses(weights))
-        with stream.reader.as_exported(is_rounded=False):
+        with exported_base(self.task.model, weights, self) as is_original:
+            if not is_original:
+                return self._add_scores(weights, self.losses(weights))
             measure = partial(self._measure, weights, None)
             return self._add_scores(weights, self._runner.within_memory(measure, is_evaluation=True))
-
-    def _needs_original(self, weights: Mapping[str, Tensor]) -> bool:
-        bases = self.compare_bases(weights)
-        cost = bases.rounded - bases.original
-        return (abs(cost) if lora.change_nothing(weights) else cost) > ROUNDING_IGNORED
 
     def _add_scores(self, weights: Mapping[str, Tensor], losses: DocumentLosses) -> DocumentLosses:
         task = self.task
@@ -236,7 +259,7 @@ class HeldOutScorer:
             return replace(losses, scores=Scores(bits=bits, sizes=losses.counts, tokens=0, context=0))
         if not isinstance(task, LanguageTask):
             return losses
-        scorer = self._text_scorer(task.spec.context)
+        scorer = self.text_scorer(task.spec.context)
         first, *others = (
             scorer.score(weights, passages, () if number else task.pairs).grouped(ENTRIES_MAX)
             for number, passages in enumerate(task.held_out_passages())

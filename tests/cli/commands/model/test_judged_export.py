@@ -127,12 +127,16 @@ def test_adapters_with_trained_rows_name_their_layers_in_a_way_that_sglang_refus
     assert not re.fullmatch(pattern, "lm_head")
 
 
-@pytest.mark.parametrize("kind", ["llama", "gpt2"])
-def test_4_bit_adapters_are_merged_into_the_base_that_suits_them(home, tmp_path, export, monkeypatch, kind):
-    model = save_model(base := tmp_path / "base", kind)
+def save_spoiled_by_rounding(folder, kind="llama"):
+    model = save_model(folder, kind)
     for parameter in model.parameters():
         parameter.data += 0.3 * torch.randn_like(parameter)
-    model.save_pretrained(base)
+    model.save_pretrained(folder)
+
+
+@pytest.mark.parametrize("kind", ["llama", "gpt2"])
+def test_4_bit_adapters_are_merged_into_the_base_that_suits_them(home, tmp_path, export, monkeypatch, kind):
+    save_spoiled_by_rounding(base := tmp_path / "base", kind)
     trainer = store_text_run(home, base, ROWS + FP32, frozen=FrozenBase("nf4"))
     weights, tokens = trainer.layout.views(trainer.read()), torch.arange(10, 26)[None]
     Identity.generate().save(home.identity_file)
@@ -157,10 +161,41 @@ def test_4_bit_adapters_are_merged_into_the_base_that_suits_them(home, tmp_path,
     )
 
 
+@pytest.fixture
+def scores(run):
+    """Return a function that gives the bits per byte and the precision of each row of ``eval --data``."""
+    Path("prose.txt").write_text("a line of file 7, and a file of 12 lines\n" * 4)
+
+    def of(*arguments):
+        done = run("eval", "--data", "prose.txt", "--context", "16", "--json", *arguments)
+        rows = [json.loads(line) for line in done.out.splitlines()]
+        return [row["bits_per_byte"] for row in rows], [row["precision"] for row in rows]
+
+    return of
+
+
+@pytest.mark.parametrize(
+    ("original_loss", "precision"), [(1.0, "original"), (3.0, "nf4"), (None, "nf4")], ids=str
+)
+def test_eval_compares_the_original_base_with_the_export(
+    home, tmp_path, export, scores, monkeypatch, original_loss, precision
+):
+    """Without ``original_loss``, the run's data is missing, so that the bases cannot be compared."""
+    save_spoiled_by_rounding(base := tmp_path / "base")
+    store_text_run(home, base, ROWS + FP32, frozen=FrozenBase("nf4"))
+    Identity.generate().save(home.identity_file)
+    if original_loss:
+        monkeypatch.setenv("GOSSAMER_DATA_PATH", str(tmp_path / "texts"))
+        monkeypatch.setattr(HeldOutScorer, "compare_bases", lambda *_: BaseLosses(2.0, original_loss, 100))
+    export("tuned", "--merged")
+    expected, _ = scores("--model", "base", "--model", "tuned")
+    assert scores("--which", "live") == (pytest.approx(expected, abs=0.005), ["original", precision])
+
+
 @pytest.mark.system
 @pytest.mark.usefixtures("preloaded")
-async def test_a_running_node_compares_the_bases(home, tmp_path, run):
-    save_model(tmp_path / "base", "llama")
+async def test_a_running_node_compares_the_bases(home, tmp_path, run, scores):
+    save_spoiled_by_rounding(tmp_path / "base")
     training = await trio.to_thread.run_sync(run_on, tmp_path / "base")
     prepare_home(home)
     config = NodeConfig(
@@ -175,8 +210,11 @@ async def test_a_running_node_compares_the_bases(home, tmp_path, run):
         nursery.start_soon(daemon_main(home, config, training.spec))
         await wait_finished(home)
         done = await trio.to_thread.run_sync(run, "export", "--merged", "--out", "tuned", "--json")
+        on_node, precisions = await trio.to_thread.run_sync(scores)
         await ask(home.control_socket, "stop")
     assert "held-out tokens is" in json.loads(done.out)["base"]
+    expected, _ = await trio.to_thread.run_sync(scores, "--model", "base", "--model", "tuned")
+    assert (on_node, precisions[0]) == (pytest.approx(expected, abs=0.005), "original")
 
 
 @pytest.mark.parametrize(("original", "is_used"), [(2.1, True), (1.9, False), (float("nan"), True)])
