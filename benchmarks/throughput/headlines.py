@@ -4,7 +4,7 @@ from benchmarks.sim.experiments import as_markdown
 
 FIRST_ESTIMATE = 9200
 """The tokens per second that the node computed for the H200, before it was measured."""
-WORTHS = {4: 3.3, 16: 9.9}
+WORTHS = {4: 3.5, 16: 9.0}
 """By the number of members, from ``benchmarks.quality.language.swarms``."""
 PC_KW, DOLLARS_PER_KWH = 0.55, 0.30
 RTX_4090_DOLLARS_PER_HOUR, H200_DOLLARS_PER_HOUR = 0.50, 3.50
