@@ -1,6 +1,8 @@
 """The two implementations of ``Driver``: the node decides when steps are taken, or a user's program does."""
 
-from collections.abc import Sequence
+import contextlib
+import math
+from collections.abc import AsyncIterator, Sequence
 
 import structlog
 import trio
@@ -42,6 +44,22 @@ FOLLOWING_S_MAX = 600.0
 """Nobody waits for a node that follows a change of plan, so it gives a stalled step this much longer."""
 
 log = structlog.get_logger()
+
+
+@contextlib.asynccontextmanager
+async def _move_on_after_awake(timeout_s: float) -> AsyncIterator[trio.CancelScope]:
+    """Like ``trio.move_on_after``, but a machine's sleep counts as one second, also where its clock goes on."""
+
+    async def count() -> None:
+        for _ in range(math.ceil(timeout_s)):
+            await trio.sleep(1)
+        waiting.cancel()
+
+    async with trio.open_nursery() as nursery:
+        with trio.CancelScope() as waiting:
+            nursery.start_soon(count)
+            yield waiting
+        nursery.cancel_scope.cancel()
 
 
 class BuiltinDriver:
@@ -205,7 +223,7 @@ class BuiltinDriver:
         step_s = 1 / self._node.steps_per_s if self._node.steps_per_s else 0.0
         timeout_s = 2 * step_s + STOP_TIMEOUT_S + self._mode.checkpointer.writing_s_max
         timeout_s += FOLLOWING_S_MAX * self._node.contact.is_following
-        with trio.move_on_after(timeout_s) as waiting:
+        async with _move_on_after_awake(timeout_s) as waiting:
             await self._trainer.pause()
             await self._mode.checkpointer.take()
         if waiting.cancelled_caught:
@@ -301,7 +319,7 @@ class ProgramDriver:
 
     async def persist(self) -> None:
         timeout_s = self._program.stalled_after_s + STOP_TIMEOUT_S + self._mode.checkpointer.writing_s_max
-        with trio.move_on_after(timeout_s):
+        async with _move_on_after_awake(timeout_s):
             await self._mode.checkpointer.take()
 
     async def merge_now(self, timeout_s: float) -> MergeReport:
