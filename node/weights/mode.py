@@ -503,6 +503,7 @@ class WeightsMode:
                 log.warning("the steps from before the change of plan are lost", why=error.what)
                 return
             change = torch.sub(change, tensor_in(start, torch.float32), alpha=steps.branch_share)
+            self.merge_host.progress.has_brought_branch = True
         await self.merge_host.live.bring(change, steps.tokens)
         self._has_earlier_steps = True
         await self.checkpointer.take()
