@@ -82,6 +82,8 @@ class Marks(BaseChecker):
         self._brought = registry.taken_by()
         """The steps that members have brought into a later plan, which the change may have kept from a merge."""
         self._brought_branches = registry.taken_by()
+        self._taken_out: defaultdict[bytes, Steps] = defaultdict(registry.taken_by)
+        """The brought steps by the plan that they come from. A member that is still there no longer merges them."""
         self._due = registry.taken_by()
         self._summary: dict[str, float] = {}
 
@@ -117,14 +119,15 @@ class Marks(BaseChecker):
     def _note_move(self, machine: MachineView, node: WeightsNode) -> None:
         """The steps of a branch that a change of plan has left out are unmerged again. An undone plan's are lost."""
         before, self._plans[machine.number] = self._plans.get(machine.number), run_id(node.spec)
-        if before in (None, run_id(node.spec)) or not node.options.trains:
+        if before is None or before == run_id(node.spec) or not node.options.trains:
             return
         start = self._adopted[machine.number] = self._registry.found_in(trainer_of(node).learner.read())
         left_out = self._registry.taken_by(machine.number) & ~start
         self._brought |= left_out
+        self._taken_out[before] |= left_out
         self._brought_branches |= left_out & self._merged
         self._merged &= ~left_out
-        if before and is_undone(before, node.spec):
+        if is_undone(before, node.spec):
             self._excused["rejected"] |= left_out
 
     def ended(self, machine: MachineView, node: WeightsNode, how: str) -> None:
@@ -196,9 +199,10 @@ class Marks(BaseChecker):
 
     def _note_adoption(self, machine: MachineView, node: WeightsNode, adoption: Adoption) -> None:
         record, steps = adoption.record, self._registry.found_in(adoption.global_weights)
+        merged = steps & ~self._taken_out[self._plans[machine.number]]
         for excused in self._excused.values():
-            excused &= ~steps | self._merged  # These steps have survived what might have lost them.
-        self._merged |= steps
+            excused &= ~merged | self._merged  # These steps have survived what might have lost them.
+        self._merged |= merged
         self._too_many &= ~steps
         if not self._adopted[machine.number].any() and record.height > 1:
             self._excused["dropped"] |= self._unmerged(machine) & self._missing(machine, node)
