@@ -56,17 +56,13 @@ def case(seed, situation, *, staged_in=None, scenario=WITH_FOUNDER, until_s=None
         ),
         case(461061, "compression hides a brought branch", scenario=CHANGING, staged_in="test_plan_changes"),
         case(462020, "a device hangs during a change of plan", scenario=CHANGING),
+        case(462027, "strangers reject a branch that another still holds", scenario=CHANGING),
+        case(462032, "a brought branch is compressed", scenario=CHANGING, staged_in="test_plan_changes"),
         case(462072, "steps follow an offer that is merged after the checkpoint", scenario=CHANGING),
         case(462075, "a member's last merge comes after the change of plan", scenario=CHANGING),
+        case(462088, "a member sleeps while it follows", scenario=CHANGING, staged_in="test_plan_changes"),
         case(880017, "a change of plan meets a separate branch", scenario=CHANGING),
     ],
 )
 def test_seed_passes(scenario, seed, until_s):
     assert run_seed(scenario, seed, until_s=until_s, emit=lambda line: None).failures == []
-
-
-@pytest.mark.slow
-@pytest.mark.xfail(reason="a change of plan still loses a few steps")
-@pytest.mark.parametrize("seed", [462027, 462032, 462088])
-def test_seed_with_a_known_loss_passes(seed):
-    assert run_seed(CHANGING, seed, emit=lambda line: None).failures == []

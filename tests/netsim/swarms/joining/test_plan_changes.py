@@ -20,6 +20,7 @@ from gossamer.node.peers.stewards import appoint, notice_of, post_notice
 from gossamer.node.planning.remaining_run import with_steps
 from gossamer.node.rules.following import following
 from gossamer.node.rules.plans import changes_of, credit_before
+from gossamer.node.weights.drivers import FOLLOWING_S_MAX
 from gossamer.node.weights.mode import WeightsMode
 from gossamer.training.spec.run_spec import canonical_bytes, run_id
 from tests.netsim.checked_world import MARKED_PROBLEM, MARKS, SPEC, caught, merging_every, simulate
@@ -151,7 +152,8 @@ def test_the_checkers_see_across_a_change(monkeypatch, owner, method, fault, che
     assert caught(failures) == checkers
 
 
-def test_a_branch_that_was_apart_reaches_the_next_plan():
+@pytest.mark.parametrize("has_forked", [False, True])
+def test_a_branch_that_was_apart_reaches_the_next_plan(has_forked):
     async def script(world):
         founder, friend = await found_together(world)
         await world.leave(0)
@@ -161,13 +163,38 @@ def test_a_branch_that_was_apart_reaches_the_next_plan():
         apart = marks.found_in(global_weights_of(friend)) & ~marks.found_in(global_weights_of(founder))
         assert apart.sum() >= 4
         founder = await world.start(0)
-        await merges([founder], 1, 600)
+        await until(lambda: height(founder))
+        await merges([founder], int(has_forked), 600)
         [founder] = await nodes_in(world, await moving.change(founder), 0)
         assert not marks.found_in(global_weights_of(founder))[apart].any()
         world.switch_on(1)
         await until(lambda: marks.found_in(global_weights_of(founder))[apart].all(), 300, poll_s=2)
+        if has_forked:  # Compression has left nothing of the branch behind.
+            await merges([friend := world.machines[1].node], 1, 600)
+            unsent = friend.mode.trainer.read() - global_weights_of(friend)
+            assert not marks.visible_in(unsent.abs())[apart[marks.marks]].any()
 
     run(script, 2, private_run(merge_s=20), may_change=True, has_marks=True)
+
+
+def test_a_member_that_falls_asleep_while_it_follows_saves_its_steps():
+    async def script(world):
+        await world.start_all()
+        founder, member = (each.node for each in world.machines)
+        await until(lambda: height(founder) and height(member), 200)
+        world.machines[1].compute.suspend()  # Its checkpoint has to wait for the running step.
+        spec = await moving.change(founder)
+        await until(lambda: member.is_stopping, 60)
+        await trio.sleep(10)
+        with world.asleep(1):
+            await trio.sleep(FOLLOWING_S_MAX + 100)
+        await trio.sleep(1)
+        world.machines[1].compute.resume()
+        await until(lambda: world.machines[1].spec == spec, 60)
+        assert member.checkpoints.step == member.mode.trainer.step
+        assert member.mode.save_failure() is None
+
+    run(script, 2, private_run(merge_s=40), may_change=True)
 
 
 def test_an_undo_drops_the_undone_plan_and_keeps_the_steps_of_a_member_that_missed_it():
