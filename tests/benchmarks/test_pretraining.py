@@ -48,7 +48,7 @@ def test_the_fast_forward_pass_equals_that_of_transformers():
 
 @pytest.mark.parametrize("steps", [0, 50_000])
 def test_the_compiled_steps_equal_those_of_the_production_trainer_in_turn(steps, monkeypatch):
-    monkeypatch.setattr("gossamer.training.inner.language_task.SPARSE_LOGITS_BELOW", 2 if steps else 0)
+    monkeypatch.setattr("gossamer.training.inner.execution.SPARSE_LOGITS_BELOW", 2 if steps else 0)
     job = TinyJob(steps)
     teams = job.team(job.spec(1), 3), Turns(job.trainer(job.spec(1)), 3)
     whole = slice(0, teams[0].layout.total)
