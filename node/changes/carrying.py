@@ -73,7 +73,8 @@ class Carrier:
             await self._keep_best(disk)
         if steps := await self._steps(anchor, successor, is_sound=is_sound):
             change = await store.put(memory_of(steps.change), owner="start", sync=True)
-            await FILE.write(disk, UnmergedSteps(change, steps.tokens, steps.branch_share))
+            is_ahead = committed not in (None, self.run.chain.head_record)
+            await FILE.write(disk, UnmergedSteps(change, steps.tokens, steps.branch_share, is_ahead))
 
     async def _steps(
         self, anchor: MergeRecord | None, successor: RunSpec, *, is_sound: bool

@@ -19,6 +19,8 @@ class UnmergedSteps(msgspec.Struct, frozen=True):
     """Their tokens, for each shard."""
     branch_share: float = 0.0
     """``change`` includes this share of a separate branch's weights. As much of the initial ones is taken away."""
+    is_ahead: bool = False
+    """True if ``change`` includes merges that came after the initial weights."""
 
 
 FILE = StoredFile("unmerged", UnmergedSteps, SEALED_CBOR)

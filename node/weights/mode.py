@@ -503,7 +503,7 @@ class WeightsMode:
                 log.warning("the steps from before the change of plan are lost", why=error.what)
                 return
             change = torch.sub(change, tensor_in(start, torch.float32), alpha=steps.branch_share)
-            self.merge_host.progress.has_brought_branch = True
+        self.merge_host.progress.has_brought_branch = steps.is_ahead or steps.branch_share > 0
         await self.merge_host.live.bring(change, steps.tokens)
         self._has_earlier_steps = True
         await self.checkpointer.take()

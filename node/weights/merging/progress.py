@@ -72,7 +72,7 @@ class UnmergedProgress:
         """The merge that the live weights are based on."""
         self.shards = [ShardProgress(number, each) for number, each in enumerate(shards)]
         self.has_brought_branch = False
-        """True if the steps from before a change of plan include those of a separate branch."""
+        """True if the steps from before a change of plan include merges that the steward lacked."""
         self._pending: dict[bytes, PendingContribution] = {}
         self._set_aside: tuple[PendingContribution, list[BlobRef]] | None = None
         """A contribution for whichever rounds it is ready for, and its inputs. Merged shards are removed from it."""

@@ -61,6 +61,7 @@ def case(seed, situation, *, staged_in=None, scenario=WITH_FOUNDER, until_s=None
         case(462072, "steps follow an offer that is merged after the checkpoint", scenario=CHANGING),
         case(462075, "a member's last merge comes after the change of plan", scenario=CHANGING),
         case(462088, "a member sleeps while it follows", scenario=CHANGING, staged_in="test_plan_changes"),
+        case(463088, "late merges are compressed", scenario=CHANGING, staged_in="test_plan_changes"),
         case(880017, "a change of plan meets a separate branch", scenario=CHANGING),
     ],
 )

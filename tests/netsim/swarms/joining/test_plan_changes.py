@@ -169,10 +169,9 @@ def test_a_branch_that_was_apart_reaches_the_next_plan(has_forked):
         assert not marks.found_in(global_weights_of(founder))[apart].any()
         world.switch_on(1)
         await until(lambda: marks.found_in(global_weights_of(founder))[apart].all(), 300, poll_s=2)
-        if has_forked:  # Compression has left nothing of the branch behind.
-            await merges([friend := world.machines[1].node], 1, 600)
-            unsent = friend.mode.trainer.read() - global_weights_of(friend)
-            assert not marks.visible_in(unsent.abs())[apart[marks.marks]].any()
+        await merges([friend := world.machines[1].node], 1, 600)
+        unsent = friend.mode.trainer.read() - global_weights_of(friend)
+        assert not marks.visible_in(unsent.abs())[apart[marks.marks]].any()
 
     run(script, 2, private_run(merge_s=20), may_change=True, has_marks=True)
 
