@@ -43,7 +43,7 @@ class Monotonic(BaseChecker):
         self._yielded_to: dict[int, int] = {}
         """The participants of the branch to which a machine has begun to yield."""
         self._returned_to: dict[int, int] = {}
-        """The merge point of that branch."""
+        """The merge point of that branch. Genesis is never adopted, so the count falls only at the next merge."""
         self._counters: dict[int, tuple[int, int, int]] = {}
         self._published: dict[int, tuple[int, ...]] = {}
 
@@ -108,7 +108,7 @@ class Monotonic(BaseChecker):
         now = node.mode.trainer.step, node.mode.schedule.points_passed, node.mode.merger.head_participants
         before = self._counters.get(number, now)
         if now[1] < before[1] and (
-            now[1] == self._returned_to.pop(number, None) or self._may_be_rewound(node)
+            self._returned_to.pop(number, None) in (now[1], 0) or self._may_be_rewound(node)
         ):
             before = before[0], 0, before[2]
         for what, value, earlier in zip(("step", "merge points", "participants"), now, before, strict=True):

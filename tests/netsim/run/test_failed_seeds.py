@@ -62,6 +62,7 @@ def case(seed, situation, *, staged_in=None, scenario=WITH_FOUNDER, until_s=None
         case(462075, "a member's last merge comes after the change of plan", scenario=CHANGING),
         case(462088, "a member sleeps while it follows", scenario=CHANGING, staged_in="test_plan_changes"),
         case(463088, "late merges are compressed", scenario=CHANGING, staged_in="test_plan_changes"),
+        case(463127, "a member returns to genesis and catches up", scenario=CHANGING),
         case(880017, "a change of plan meets a separate branch", scenario=CHANGING),
     ],
 )
