@@ -68,3 +68,9 @@ def case(seed, situation, *, staged_in=None, scenario=WITH_FOUNDER, until_s=None
 )
 def test_seed_passes(scenario, seed, until_s):
     assert run_seed(scenario, seed, until_s=until_s, emit=lambda line: None).failures == []
+
+
+@pytest.mark.slow
+@pytest.mark.xfail(reason="a member that sleeps until the final merge loses more than five minutes of steps")
+def test_seed_with_a_known_loss_passes():
+    assert run_seed(CHANGING, 463159, emit=lambda line: None).failures == []
