@@ -87,8 +87,8 @@ def test_the_best_merge_outlasts_a_ruinous_change():
     assert (curve.spikes.has_diverged, curve.spikes.good_heights) == (True, range(1))
 
 
-@pytest.mark.parametrize(("tokens", "merged"), [(10, set()), (14, {0})])
-def test_a_combination_takes_unmerged_steps_only_if_it_has_new_ones(monkeypatch, tokens, merged):
+@pytest.mark.parametrize(("tokens", "count"), [(10, 0), (14, 1)])
+def test_a_combination_takes_unmerged_steps_only_if_it_has_new_ones(monkeypatch, tokens, count):
     def record(height, tokens):
         work = [MemberWork(peer=ANA, tokens=tokens, dropped=0)]
         return SimpleNamespace(height=height, work=work, combines=True, moved=[0])
@@ -98,7 +98,7 @@ def test_a_combination_takes_unmerged_steps_only_if_it_has_new_ones(monkeypatch,
     run = SimpleNamespace(chain=SimpleNamespace(records=lambda: [SimpleNamespace(record=combination)]))
     assert (
         carrying.Carrier(run, ANA, None, None, None, None)._merged_between(record(5, 10), combination)
-        == merged
+        == [combination] * count
     )
 
 
