@@ -16,7 +16,9 @@ TINY = {"layers": 1, "width": 32, "heads": 2, "batch": 2}
 
 
 async def attempt(node: SingleNode, *arguments: str | Path) -> Any:
-    return await trio.to_thread.run_sync(partial(gossamer, *arguments, "--home", node.home.data_folder))
+    variables = () if node.home_option else node.variables
+    command = partial(gossamer, *arguments, *node.home_option, variables=variables)
+    return await trio.to_thread.run_sync(command)
 
 
 async def output_of(node: SingleNode, *arguments: str | Path) -> str:

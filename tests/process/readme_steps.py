@@ -37,10 +37,14 @@ def output(*arguments, by=None):
     return json.loads(done.stdout)
 
 
-def plan_streamed(*arguments):
+def plan_streamed(*arguments, by=None):
     """Run ``train new`` as if every data set on the hub were too large to download."""
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr("gossamer.training.data.shards.documents.READ_WHOLE_BYTES_MAX", 1000)
+        if by:
+            patch.delenv("GOSSAMER_HOME", raising=False)
+            for name, value in by.variables.items():
+                patch.setenv(name, value)
         assert main(["train", "new", *arguments]) == 0
 
 

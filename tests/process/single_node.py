@@ -48,7 +48,7 @@ class SingleNode:
             parts = {f"XDG_{each.upper()}_HOME": folder / name / each for each in ("config", "data", "state")}
             self.home = Home(*(each.resolve() / "gossamer" for each in parts.values()))
             self.variables = {key: str(each.resolve()) for key, each in parts.items()}
-        self._home_option = () if apart else ("--home", str(self.home.data_folder))
+        self.home_option = () if apart else ("--home", str(self.home.data_folder))
         self.peer = prepare_home(self.home)[0]
         self.status: NodeStatus | None = None
         self._namespace = namespace
@@ -58,7 +58,7 @@ class SingleNode:
     @contextmanager
     def running(self, *options: str, verb: str = "run") -> Iterator[None]:
         """Run ``gossamer run`` (or another ``verb``) with ``options`` during the block."""
-        command = ["-m", "gossamer", verb, *self._home_option, *options]
+        command = ["-m", "gossamer", verb, *self.home_option, *options]
         self.status = None
         with running(
             command, self._log_file, namespace=self._namespace, variables=self.variables

@@ -57,11 +57,11 @@ def parquet_file(texts):
     return out.getvalue()
 
 
-def write_spec(file):
+def write_spec(file, founder):
     """Plan a run that lasts until it is finished. With the settings for so long a run, its early merges are erratic."""
     model = ("--model", "shape", "--from-scratch", "--size", "40K")
     data = ("--data", "acme/farm", "--share-data", "--steps", "100000")
-    done = gossamer("train", "new", file, *model, *data, "--home", "ada")
+    done = gossamer("train", "new", file, *model, *data, variables=founder.variables)
     assert done.returncode == 0, done.stderr
     spec = tomllib.loads(file.read_text())
     spec["optimizer"] |= {"learning_rate": 0.005, "adamw_learning_rate": 0.005}
@@ -71,25 +71,25 @@ def write_spec(file):
 
 async def pretrain(patch):
     """Return the result at a member that joined with only the invite, and was killed once."""
-    both = ada, bo = member("ada"), member("bo")
+    both = ada, bo = member("ada", apart=True), member("bo", apart=True)
     patch.setenv("HF_HOME", str(Path("hf-ada").absolute()))
-    write_spec(Path("farm.toml"))
+    write_spec(Path("farm.toml"), ada)
     with ada.running("--run", "farm.toml", "--base", "shape", *MEMBER, "--wait-for", "2"):
         await until([ada], lambda _: True, seconds=2 * WAIT_S_MAX)
         shutil.rmtree("shape")
         patch.setenv("HF_HOME", str(Path("hf-bo").absolute()))
-        with bo.running(output("invite", "--home", "ada")["invite"], *MEMBER, verb="join"):
+        with bo.running(output("invite", by=ada)["invite"], *MEMBER, verb="join"):
             before, _ = await until(both, merged_together)
         with bo.running():
             (back,) = await until([bo], lambda each: each[0].last_merge is not None)
             height = max(before.last_merge.height, back.last_merge.height) + 2
             await until(both, lambda each: merged_together(each, height) and each[0].step >= 200)
-            output("finish", "--in", "5s", "--home", "ada")
+            output("finish", "--in", "5s", by=ada)
             results = [await logged(node, "run finished") for node in both]
             assert results[0]["loss_after"] == pytest.approx(results[1]["loss_after"])
-            output("export", "--home", "bo", "--out", "farm")
-            output("export", "--home", "bo", "--out", "farm.gguf", "--dtype", "fp32")
-            continued = output("chat", PROMPT, "--home", "bo", "--temperature", "0")["text"]
+            output("export", "--out", "farm", by=bo)
+            output("export", "--out", "farm.gguf", "--dtype", "fp32", by=bo)
+            continued = output("chat", PROMPT, "--temperature", "0", by=bo)["text"]
     (run,) = past_runs(bo.home)
     assert run.spec.shared_data.streamed
     return results[1] | {
@@ -205,7 +205,7 @@ def test_lm_eval_scores_the_task_in_the_guide():
 
 async def test_the_export_is_fine_tuned_for_chat():
     write_chats("chats.jsonl", range(300))
-    with (node := member("cy")).running(
+    with (node := member("cy", apart=True)).running(
         "--model", "farm", "--full", "--data", "chats.jsonl", "--steps", "10", *MEMBER
     ):
         tuned = await logged(node, "run finished")

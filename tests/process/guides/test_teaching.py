@@ -37,10 +37,10 @@ def json_lines(documents):
     return "".join(json.dumps({"text": text}) + "\n" for text in documents).encode()
 
 
-def write_spec(file):
+def write_spec(file, founder):
     """Plan a run that lasts until it is finished, and give it small steps and a large model's merges."""
     data = ("--data", "acme/welsh", "--share-data", "--steps", "100000")
-    plan_streamed(str(file), "--model", "base", "--lora", "--learning-rate", "0.003", *data, "--home", "ada")
+    plan_streamed(str(file), "--model", "base", "--lora", "--learning-rate", "0.003", *data, by=founder)
     spec = tomllib.loads(file.read_text())
     spec["train"]["batch"] = 1
     spec["outer"] = {"wire": "sign", "shards": 4}
@@ -50,17 +50,17 @@ def write_spec(file):
 
 async def teach():
     """Return the result at a member that joined with only the invite, and was killed once."""
-    both = ada, bo = member("ada"), member("bo")
+    both = ada, bo = member("ada", apart=True), member("bo", apart=True)
     with ada.running("--run", "welsh.toml", "--base", "base", *MEMBER, "--wait-for", "2"):
         await until([ada], lambda _: True, seconds=2 * WAIT_S_MAX)
-        with bo.running(output("invite", "--home", "ada")["invite"], *MEMBER, verb="join"):
+        with bo.running(output("invite", by=ada)["invite"], *MEMBER, verb="join"):
             before, _ = await until(both, merged_together)
         with bo.running():
             await until(both, lambda each: merged_together(each, before.last_merge.height + 8))
-            output("finish", "--now", "--home", "ada")
+            output("finish", "--now", by=ada)
             for node in both:
                 await logged(node, "run finished")
-                output("export", "--home", node.name, "--out", f"{node.name}-adapters")
+                output("export", "--out", f"{node.name}-adapters", by=node)
             (status,) = await until([bo], lambda each: each[0].result is not None)
     return status.result
 
@@ -79,7 +79,7 @@ def result(tmp_path_factory, paced_trainers):
         patch.setenv("HF_HOME", str(folder / "hf"))
         patch.setenv("HF_HUB_DISABLE_TELEMETRY", "1")
         patch.delenv("HF_HUB_OFFLINE", raising=False)
-        write_spec(Path("welsh.toml"))
+        write_spec(Path("welsh.toml"), member("ada", apart=True))
         yield trio.run(teach)
 
 
@@ -109,7 +109,8 @@ def test_peft_reproduces_the_held_out_loss(result):
 
 def test_conversations_can_follow_with_the_same_rows():
     write_chats("chats.jsonl", range(300))
-    output("train", "continue", "more.toml", "--data", "chats.jsonl", "--steps", "20", "--home", "bo")
+    bo = member("bo", apart=True)
+    output("train", "continue", "more.toml", "--data", "chats.jsonl", "--steps", "20", by=bo)
     taught, tuned = load_run_spec(Path("welsh.toml")), load_run_spec(Path("more.toml"))
     assert (tuned.lora.train_rows, tuned.measures_forgetting) == (taught.lora.train_rows, False)
     assert tuned.measured_run == tuned.earlier.runs[-1].id

@@ -56,7 +56,9 @@ async def plan(founder, public):
 @pytest.mark.parametrize("is_public", [True, False], ids=["public", "private"])
 async def test_volunteers_follow_a_change_of_plan(tmp_path, monkeypatch, is_public):
     monkeypatch.chdir(tmp_path)
-    founder, online, away = nodes = [SingleNode(tmp_path, name) for name in ("Founder", "Online", "Away")]
+    founder, online, away = nodes = [
+        SingleNode(tmp_path, name, apart=True) for name in ("Founder", "Online", "Away")
+    ]
     for node, port in zip(nodes, free_ports(3), strict=True):
         node.home.config_file.write_text(f'upnp = false\nlisten = ["/ip4/127.0.0.1/tcp/{port}"]\n')
     await plan(founder, ["--public"] * is_public)
@@ -102,7 +104,7 @@ async def test_volunteers_follow_a_change_of_plan(tmp_path, monkeypatch, is_publ
             assert re.search(r"plan +changed at step \d+ by Founder .*: adds 500 ", shown), shown
             await output_of(away, "export", "--out=tuned")
 
-            newcomer = SingleNode(tmp_path, "Newcomer")
+            newcomer = SingleNode(tmp_path, "Newcomer", apart=True)
             newcomer.home.config_file.write_text('upnp = false\nlisten = ["/ip4/127.0.0.1/tcp/0"]\n')
             assert "500 texts" in await output_of(newcomer, "swarms", "show", invite)
             start(newcomer, invite, verb="join")
