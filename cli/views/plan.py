@@ -453,12 +453,12 @@ def _length_facts(length: Length) -> dict[str, object]:
     }
 
 
-def _epoch_limit_text(length: Length) -> str:
+def _limit_text(length: Length, epochs: float) -> str:
     if (shared := length.spec.shared_data) and shared.swarm_epochs_max:
         return "more members read more, to reach about one machine's loss sooner; --epochs fixes the amount"
     return (
         "however many members divide it, the run ends once they have read"
-        f" {epoch_limit_text(length.epochs_max)} together"
+        f" {epoch_limit_text(epochs)} together"
     )
 
 
@@ -475,7 +475,7 @@ def _length_lines(length: Length) -> list[str]:
         lines.append(f"covers   unknown: {length.epoch.what}")
     elif length.epochs_max:
         lines.append(f"covers   {length.coverage()} with {pluralize(length.members, 'member')}")
-        lines.append(f"         {_epoch_limit_text(length)}")
+        lines.append(f"         {_limit_text(length, length.epochs_max)}")
     elif length.spec.privacy:
         lines.append(f"covers   {replace(length, members=1).coverage()}")
     elif length.members == 1:
