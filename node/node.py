@@ -196,6 +196,9 @@ class Node[M: Mode]:
     def is_stopping(self) -> bool:
         return self._stopping.is_set()
 
+    async def wait_stopping(self) -> None:
+        await self._stopping.wait()
+
     async def wait_saved(self) -> None:
         """Wait until a stopping node has saved its steps. Raises GossamerError as soon as it fails to."""
         while not (self.has_persisted or self.mode.save_failure()):

@@ -49,6 +49,7 @@ from gossamer.node.model.chat_request import AnswerAll, BothAnswers
 from gossamer.node.model.choosing import choose_merge
 from gossamer.node.model.export_request import Export
 from gossamer.node.model.requests import (
+    COMMANDS,
     AnswerQuestions,
     CompareBases,
     MeasureLoss,
@@ -261,7 +262,9 @@ class NodeHandlers(ContactHandlers):
     async def evaluate(self, request: Evaluate) -> dict[str, Any]:
         which, weights = await read_weights(self._node, request.which)
         behind = self._mode.provenance(which).behind if which == "anchor" else None
-        losses = await self._model.ask(MeasureLoss(request.bytes_max), DocumentLosses, weights.tensors)
+        losses = await self._model.ask(
+            MeasureLoss(request.bytes_max, COMMANDS), DocumentLosses, weights.tensors
+        )
         if which in ("anchor", "best") and request.bytes_max is None:
             await self._results.record(weights)
         return evaluation_reply(losses, self._model.facts, request.bytes_max, which, behind)

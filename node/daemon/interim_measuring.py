@@ -1,4 +1,4 @@
-"""Measures the result of a long run a few times a day, so that its members need not wait a week for the evidence."""
+"""Measures the result of a long run a few times a day, and ends measurements that would delay a pause or a stop."""
 
 from contextlib import suppress
 
@@ -12,13 +12,20 @@ from gossamer.node.daemon.model_access import ModelAccess
 from gossamer.node.daemon.result_recorder import ResultRecorder
 from gossamer.node.estimates.time_remaining import result_steps
 from gossamer.node.mode import Mode
-from gossamer.node.model.requests import StopMeasuring
+from gossamer.node.model.requests import COMMANDS, StopMeasuring
 from gossamer.node.node import Node
 from gossamer.node.status import Phase
 
 POLL_S, GIVE_WAY_S = 60.0, 0.5
 
 log = structlog.get_logger()
+
+
+async def end_commands_at_stop(node: Node[Mode], model: ModelAccess) -> None:
+    """The last checkpoint would otherwise wait for a running ``eval`` or ``ballot new``."""
+    await node.wait_stopping()
+    with suppress(GossamerError):
+        await model.ask(StopMeasuring(COMMANDS), type(None))
 
 
 class InterimMeasurer:

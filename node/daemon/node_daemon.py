@@ -19,7 +19,7 @@ from gossamer.node.costs import Costs
 from gossamer.node.daemon.context import AGENT, DaemonContext, wall_time_s
 from gossamer.node.daemon.control.socket import GetStatus
 from gossamer.node.daemon.handlers import NodeHandlers
-from gossamer.node.daemon.interim_measuring import InterimMeasurer
+from gossamer.node.daemon.interim_measuring import InterimMeasurer, end_commands_at_stop
 from gossamer.node.daemon.join_costs import is_first_join
 from gossamer.node.daemon.lifecycle import run_daemon, serve_daemon, start_daemon
 from gossamer.node.daemon.lobby import Lobby, LobbyOptions, load_gate_state
@@ -289,6 +289,7 @@ async def _run(
         data.run,
         partial(plans.run, commands.snapshot),
         InterimMeasurer(node, training.model, results).run,
+        partial(end_commands_at_stop, node, training.model),
         OverviewServer(node, commands.snapshot).run,
         partial(_log_progress, node, commands),
         partial(_show_activity, context, commands, results, summary),

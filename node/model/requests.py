@@ -66,6 +66,10 @@ def evaluation_reply(
     }
 
 
+COMMANDS = 0
+"""The number of all scoring and answering that users' commands ask for."""
+
+
 class _Request(msgspec.Struct, frozen=True, tag=True):
     pass
 

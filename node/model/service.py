@@ -9,7 +9,8 @@ trained, answers are generated on the CPU, because the memory plan has no room f
 import threading
 import time
 import weakref
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Iterator, Mapping
+from contextlib import contextmanager
 from functools import partial
 from typing import Any
 
@@ -21,6 +22,7 @@ from gossamer.common.errors import GossamerError
 from gossamer.common.out_of_memory import explain_out_of_memory
 from gossamer.node.model import answering
 from gossamer.node.model.requests import (
+    COMMANDS,
     AdvanceAnswer,
     AnswerHeldOut,
     AnswerQuestions,
@@ -67,7 +69,7 @@ class ModelService:
     def __init__(self, spec: RunSpec, scorer: HeldOutScorer, peer: str) -> None:
         self._spec = spec
         self._scorer = scorer
-        self._stopped = -1
+        self._stopped = set[int]()
         self._task = task = scorer.task
         self._untrained = partial(untrained_weights, spec, task, trained_shapes(task), peer)
         self._language = task if isinstance(task, LanguageTask) else None
@@ -103,13 +105,16 @@ class ModelService:
             case MeasureLoss():
                 return self._measure(request, weights)
             case StopMeasuring(number=number):
-                self._stopped = number
+                self._stopped.add(number)
                 return None
             case ScoreSample(sample=sample, context=wanted):
                 context = run_context(
                     self._spec, self._language.pretrained if self._language else None, wanted
                 )
-                with explain_out_of_memory("scoring the model", remedy=SCORING_REMEDY):
+                with (
+                    explain_out_of_memory("scoring the model", remedy=SCORING_REMEDY),
+                    self._until_stopped(COMMANDS),
+                ):
                     weights = weights or self._untrained()
                     return self._scorer.score(weights, sample, context, may_compare=not self._spec.privacy)
             case CompareBases():
@@ -120,7 +125,8 @@ class ModelService:
             case AnswerQuestions(questions=questions):
                 answering.check_model_kind(self._spec)
                 decoder = self._decoder(self._model, weights)
-                return answering.whole_answers(self._chat_format(), decoder, questions, self._scorer.progress)
+                with self._until_stopped(COMMANDS):
+                    return answering.whole_answers(self._chat_format(), decoder, questions, self._scorer.show)
             case WriteSample():
                 with explain_out_of_memory("running the model", remedy=OUT_OF_MEMORY_REMEDY):
                     return self._sample(request, weights)
@@ -146,17 +152,22 @@ class ModelService:
         with explain_out_of_memory("loading the base model", remedy=OUT_OF_MEMORY_REMEDY):
             weights = weights or self._untrained()
         scorer = self._scorer
-        scorer.is_wanted = lambda: request.number != self._stopped
-        try:
+        with self._until_stopped(request.number):
             return (
                 scorer.losses(weights, request.bytes_max)
                 if request.bytes_max
                 else scorer.with_scores(weights)
             )
+
+    @contextmanager
+    def _until_stopped(self, number: int | None) -> Iterator[None]:
+        self._scorer.is_wanted = lambda: number not in self._stopped
+        try:
+            yield
         except Unwanted:
-            raise GossamerError("the measurement was stopped") from None
+            raise GossamerError("the node has stopped this work", fix="repeat the command") from None
         finally:
-            scorer.is_wanted = lambda: True
+            self._scorer.is_wanted = lambda: True
 
     def _sample(self, request: WriteSample, weights: Mapping[str, Tensor]) -> dict[str, Any]:
         answering.check_model_kind(spec := self._spec, must_chat=False)

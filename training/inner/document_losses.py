@@ -198,7 +198,7 @@ class HeldOutScorer:
     @torch.inference_mode()
     def chat_scores(self, check: ChatCheck, weights: Mapping[str, Tensor]) -> ChatScores:
         assert isinstance(self.task, LanguageTask)
-        check.progress = self._show
+        check.progress = self.show
         # A later run on conversations is meant to change the answers.
         former = map(self.task.as_batch, check.former_answers() if self.task.measures_forgetting else ())
         losses, answers = self._score(weights, HeldOutSource(former)), check.answers(weights)
@@ -225,9 +225,9 @@ class HeldOutScorer:
         return TextScorer(task.model, encoder, task.device, context, self._runner, self._show_scored)
 
     def _show_scored(self, done: int, total: int) -> None:
-        self._show(f"scored {done:,} of {total:,} tokens")
+        self.show(f"scored {done:,} of {total:,} tokens")
 
-    def _show(self, text: str) -> None:
+    def show(self, text: str) -> None:
         if not self.is_wanted():
             raise Unwanted
         self.progress(text)
@@ -290,7 +290,7 @@ class HeldOutScorer:
             nonlocal done
             documents = _by_document(self.task, batch)
             done += round(float(documents[:, 1].sum()))
-            self._show(f"read {pluralize(done, self.task.unit)}")
+            self.show(f"read {pluralize(done, self.task.unit)}")
             return documents
 
         parts = self._runner.evaluate(weights, batches, work)

@@ -14,10 +14,11 @@ from msgspec.structs import replace
 from gossamer.cli.views.status import status_text
 from gossamer.common.errors import GossamerError
 from gossamer.node.compute import ThreadCompute
+from gossamer.node.daemon.interim_measuring import end_commands_at_stop
 from gossamer.node.daemon.model_access import OwnModel
 from gossamer.node.daemon.result_recorder import ResultRecorder
 from gossamer.node.home.disk import LocalDisk
-from gossamer.node.model.requests import MeasureLoss, StopMeasuring
+from gossamer.node.model.requests import AnswerQuestions, MeasureLoss, StopMeasuring
 from gossamer.node.model.service import ModelService
 from gossamer.node.model.weights import Provenance, Weights
 from gossamer.node.result.examples import read_examples
@@ -140,6 +141,17 @@ def test_the_node_can_stop_one_measurement(adapted):
     with pytest.raises(GossamerError, match="stopped"):
         service.answer(MeasureLoss(None, 1), {})
     assert service.answer(MeasureLoss(None, 2), {}).mean == pytest.approx(adapted.before)
+
+
+async def test_a_stop_ends_the_answers_for_a_ballot(adapted):
+    service = ModelService(adapted.spec, scorer := HeldOutScorer(adapted.task), "")
+    model = Mock(ask=AsyncMock(side_effect=lambda request, _: service.answer(request, {})))
+    await end_commands_at_stop(Mock(wait_stopping=AsyncMock()), model)
+    scorer.progress = Mock()
+    with pytest.raises(GossamerError, match="stopped"):
+        service.answer(AnswerQuestions(list(ANSWERS)), {})
+    scorer.progress.assert_not_called()
+    assert service.answer(MeasureLoss(None), {}).mean == pytest.approx(adapted.before)
 
 
 def test_a_slow_model_gives_fewer_and_shorter_answers(adapted):
