@@ -44,7 +44,7 @@ async def test_invited_node_joins_and_a_second_founder_learns_why_it_cannot(tmp_
         assert not any(
             each in log for each in (key.text, key.secret.hex(), Invite.parse(line, 0).ticket.text)
         )
-        expected = "swarm-key: refused a connection" if node is first else "swarm-key at a peer"
+        expected = "swarm-key: refused a connection" if node is first else f"at a peer: {first.peer}"
         assert (expected in log) == (node is not invitee)
 
 
