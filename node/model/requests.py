@@ -67,7 +67,7 @@ def evaluation_reply(
 
 
 COMMANDS = 0
-"""The number of all scoring and answering that users' commands ask for."""
+"""For ``StopMeasuring``, this number stands for all work that ``eval`` and ``ballot new`` have asked for."""
 
 
 class _Request(msgspec.Struct, frozen=True, tag=True):

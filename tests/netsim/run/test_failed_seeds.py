@@ -71,6 +71,9 @@ def test_seed_passes(scenario, seed, until_s):
 
 
 @pytest.mark.slow
-@pytest.mark.xfail(reason="a member that sleeps until the final merge loses more than five minutes of steps")
+@pytest.mark.xfail(
+    raises=AssertionError,
+    reason="a member that sleeps until the final merge loses more than five minutes of steps",
+)
 def test_seed_with_a_known_loss_passes():
     assert run_seed(CHANGING, 463159, emit=lambda line: None).failures == []
