@@ -261,8 +261,10 @@ class Answers(msgspec.Struct, frozen=True, kw_only=True):
     looped_before: int = 0
     looped_after: int = 0
     in_language_before: int | None = None
-    """The answers that are written in the taught language. None for English, and if too little text is held out."""
+    """The answers that are written in the taught language. None if the held-out text has no ``language``."""
     in_language_after: int | None = None
+    language: str = ""
+    """The English name of the language that was counted."""
 
 
 class ChatResult(Answers, frozen=True, kw_only=True):

@@ -18,7 +18,7 @@ from gossamer.cli.views.model_text import model_text
 from gossamer.common.errors import GossamerError
 from gossamer.node.daemon.monitoring.activity import ACTIVITY
 from gossamer.node.home.config_file import load_config
-from gossamer.node.model.answering import whole_answers
+from gossamer.node.model.answering import check_model_kind, whole_answers
 from gossamer.node.model.chat_models import LoadedModel, load_last_result, load_named
 from gossamer.node.model.chat_request import AnswerAll, BothAnswers
 from gossamer.node.model.named_models import NamedModel
@@ -27,6 +27,7 @@ from gossamer.node.runs.past_runs import PastRun
 from gossamer.node.runs.run_options import load_run_config
 from gossamer.node.shared_data.pinning_pairs import trained_documents
 from gossamer.node.trainer.building import data_location
+from gossamer.node.trainer.stored_evaluation import load_rounded
 from gossamer.training.data.evaluation.occurrences import occurring
 from gossamer.training.data.folding import on_one_line
 
@@ -37,7 +38,9 @@ def of_named(
     config, answers = load_config(common.home.config_file, os.environ, {"device": device}).config, []
     for each in [NamedModel.find(name, base) for name in names]:
         common.doing(f"loading {each.name}")
-        with closing(load_named(each.name, each.adapters and base, config)) as model:
+        with closing(
+            load_named(each.name, each.adapters and base, config, must_chat=False, may_quantize=False)
+        ) as model:
             answers.append(_answers(model, None, each.name, questions))
         del model
         gc.collect()  # A model has reference cycles, and the next one needs its memory.
@@ -46,9 +49,11 @@ def of_named(
 
 def of_home(common: CommandContext, request: AnswerAll, name: str | None, device: str | None) -> BothAnswers:
     def from_disk(run: PastRun) -> BothAnswers:
+        check_model_kind(run.spec)
         common.doing("loading the model")
         config = load_run_config(common.home, run.id, os.environ, {"device": device}).config
-        load = partial(load_last_result, must_chat=True, with_base=True)
+        judge = partial(load_rounded, common.home, run, config)
+        load = partial(load_last_result, must_chat=False, with_base=True, load_rounded=judge)
         with closing(trio.run(load, common.home, run, request.which, config)) as model:
             base = _answers(model, "base", "the base model", request.questions)
             trained = _answers(model, model.which, "the trained model", request.questions)

@@ -106,6 +106,10 @@ def new(
         else:
             request = AnswerAll(asked, models.which and weights_kind(models.which))
             both = answers.of_home(common, request, models.run, models.device)
+    if both.first == both.second:
+        common.warn(
+            "warning  both models give the same answer to every question, so no vote can tell them apart"
+        )
     number = 1 + max((each.number for each in earlier), default=0)
     ballot = ballots.Ballot.of(asked, both, names, run.id.hex() if run else "", number)
     ballots.keep(home, ballot)
@@ -188,8 +192,7 @@ def count(
         common.hint(f"written  read {corrections} before you train on it, because anyone could write there")
     elif pairs or corrections:
         common.hint(f"answers  {len(pairs):,} corrected" + "; to save them: --corrections FILE" * bool(pairs))
-    if vote:
-        counting.record(common, tally.ballot, vote)
+    counting.record(common, tally.ballot, vote)
 
 
 def _check_is_new(path: Path, *suffixes: str) -> None:

@@ -79,10 +79,13 @@ def _rows(tally: Tally, vote: Vote | None) -> Iterator[tuple[str, str]]:
         yield "left out", f"{len(tally.left_out) - LISTED_MAX:,} more, which --json lists"
 
 
-def record(common: CommandContext, ballot: Ballot, vote: Vote) -> None:
-    """Raises GossamerError."""
+def record(common: CommandContext, ballot: Ballot, vote: Vote | None) -> None:
+    """Without a ``vote``, an earlier count is withdrawn. Raises GossamerError."""
     if not (ballot.run and past_run(common.home, bytes.fromhex(ballot.run))):
-        common.hint("card     no model card states this vote, because it is not on one of this home's runs")
+        if vote:
+            common.hint(
+                "card     no model card states this vote, because it is not on one of this home's runs"
+            )
         return
 
     async def store(run: PastRun) -> None:
@@ -93,6 +96,5 @@ def record(common: CommandContext, ballot: Ballot, vote: Vote) -> None:
     of_run(
         common, ballot.run, lambda: common.request("record_vote", request), lambda run: trio.run(store, run)
     )
-    common.hint(
-        "card     the result and later exports of these weights state this vote: gossamer export --out PATH"
-    )
+    stated = "this vote: gossamer export --out PATH" if vote else "no vote"
+    common.hint(f"card     the result and later exports of these weights state {stated}")

@@ -21,8 +21,9 @@ from gossamer.node.daemon.monitoring.activity import ACTIVITY
 from gossamer.node.downloads.hub_data import local_data
 from gossamer.node.downloads.progress import TimeLeft
 from gossamer.node.home.config import NodeConfig
+from gossamer.node.model.compared_base import LoadRounded
 from gossamer.node.model.named_models import NamedModel, check_has_adapters, context_of_exports
-from gossamer.node.model.scoring import LoadRounded, ScoreJob
+from gossamer.node.model.scoring import ScoreJob
 from gossamer.node.model.weights import ModelKind
 from gossamer.node.planning.data_files import detect_source, locate_data
 from gossamer.node.result.score_table import Scored, ScoreRow, score_rows

@@ -136,7 +136,7 @@ class ResultRecorder:
             self.measurements = replace(self.measurements, interim=interim)
             await self._write(MEASUREMENTS_FILE, self.measurements)
 
-    async def save_vote(self, weights: str, vote: Vote) -> None:
+    async def save_vote(self, weights: str, vote: Vote | None) -> None:
         async with self._lock:
             self.measurements = self.measurements.with_vote(weights, vote)
             await self._write(MEASUREMENTS_FILE, self.measurements)

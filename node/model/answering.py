@@ -2,27 +2,30 @@
 
 import secrets
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from typing import Any
+
+from torch import Tensor
 
 from gossamer.common.out_of_memory import explain_out_of_memory
 from gossamer.common.system import shell
 from gossamer.node.model.chat_request import SEED_MAX, Chat, ChatReply, Message, Sample
 from gossamer.node.model.weights import ModelKind
 from gossamer.training.chat.answer import Answer
-from gossamer.training.chat.decoding import Decoder
-from gossamer.training.chat.examples import CUT_OFF
+from gossamer.training.chat.decoding import Decoder, with_weights
 from gossamer.training.chat.lockstep import Lockstep, until
 from gossamer.training.chat.many_answers import Writer, prompt_of
 from gossamer.training.chat.prompts import ChatError, ChatFormat
 from gossamer.training.chat.sampling import Sampling
 from gossamer.training.data.documents import ChatMessage
+from gossamer.training.inner.document_losses import HeldOutScorer, has_original_base
 from gossamer.training.spec.models import GptSpec, MlpSpec
 from gossamer.training.spec.run_spec import RunSpec, needs_program
 
 DEFAULT_QUESTION = "What can you help me with?"
-WHOLE_TOKENS_MAX = 2048
+WHOLE_TOKENS_MAX, CONTINUED_TOKENS_MAX = 2048, 256
+"""A model that only continues text seldom ends it."""
 OUT_OF_MEMORY_REMEDY = "shorten the conversation: gossamer chat --context 1024"
 
 
@@ -65,6 +68,11 @@ def check_template(chat_format: ChatFormat, name: str | None = None) -> None:
         )
 
 
+def decoder_of(model: Any, weights: Mapping[str, Tensor], judge: HeldOutScorer | None) -> Decoder:
+    """Return one side of a comparison, on the base on which it is scored. Raises GossamerError."""
+    return Decoder(with_weights(model, weights, has_original_base(model, weights, judge)))
+
+
 def begin_answer(chat_format: ChatFormat, decoder: Decoder, request: Chat) -> Answer:
     """Build the prompt for ``request``, without running the model yet. Raises ChatError."""
     prompt = chat_format.prompt(
@@ -97,13 +105,13 @@ def whole_answers(
     chat_format: ChatFormat, decoder: Decoder, questions: Sequence[str], progress: Callable[[str], None]
 ) -> list[str]:
     """Sample with the same settings for every model, whatever it recommends. Raises GossamerError."""
-    check_template(chat_format)
     prompts = [prompt_of(chat_format, each) for each in questions]
     sampling = Sampling(ends=prompts[0].stop_tokens, stop_strings=chat_format.sampling.stop_strings).varied()
-    writer = Writer(chat_format.tokenizer, sampling, WHOLE_TOKENS_MAX)
+    tokens_max = WHOLE_TOKENS_MAX if chat_format.knows_conversations else CONTINUED_TOKENS_MAX
+    writer = Writer(chat_format.tokenizer, sampling, tokens_max)
     with explain_out_of_memory("answering", remedy="use the CPU: --device cpu"):
         answers = writer.answers(decoder, prompts, progress)
-    return [writer.text(each) + CUT_OFF * (writer.outcome(each) != "ends") for each in answers]
+    return [writer.text(each).rstrip("\N{REPLACEMENT CHARACTER}") for each in answers]
 
 
 def write_sample(

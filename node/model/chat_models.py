@@ -6,6 +6,7 @@ from pathlib import Path
 from typing import Any
 
 from msgspec.structs import replace
+from torch import Tensor
 
 from gossamer.common.out_of_memory import explain_out_of_memory
 from gossamer.node.base.base import build_builtin_model
@@ -15,6 +16,7 @@ from gossamer.node.home.folder import Home
 from gossamer.node.model import answering
 from gossamer.node.model.chat_request import Chat, ChatPart, ChatReply, Sample
 from gossamer.node.model.choosing import choose_weights
+from gossamer.node.model.compared_base import LoadRounded, compared_base
 from gossamer.node.model.frozen_base import frozen_base_on
 from gossamer.node.model.last_result import stored_pretrained, stored_tensors
 from gossamer.node.model.named_models import NamedModel, check_has_adapters
@@ -85,11 +87,16 @@ async def load_last_result(
     config: NodeConfig,
     must_chat: bool,
     with_base: bool = False,
+    load_rounded: LoadRounded | None = None,
 ) -> LoadedModel:
-    """Load the result of a stopped node. The caller must hold the home's lock. Raises GossamerError."""
+    """Load the result of a stopped node. The caller must hold the home's lock. Raises GossamerError.
+
+    For a comparison ``with_base``, a model that does not fit is streamed, because rounding it would be unfair.
+    """
     answering.check_model_kind(spec := run.spec, must_chat)
     assert isinstance(spec.model, HuggingFaceSpec | GptSpec)
     stored, chat_format, tuned = await StoredRun.open(home, run), None, None
+    dtype, is_rounded, judge = await compared_base(home, run, config, load_rounded)
     data = await read_trained_data(stored.disk)
     is_chat_run, folder = data.is_chat_run(spec), home.run_folder(run.id) / FOLDER
     if isinstance(spec.model, HuggingFaceSpec):
@@ -103,26 +110,37 @@ async def load_last_result(
         )
         if must_chat:
             answering.check_template(chat_format)
-        target = resolve_device(config.device)
-        dtype = dtype_of(config.base_precision) or trained_precision(home.run_folder(run.id), target.type)
-        frozen = frozen_base_on(target, pretrained, folder, dtype)
-        tuned = TunedModel(
-            spec, pretrained, chat_format.template, device=target, folder=folder, frozen=frozen
-        )
+        if judge:  # The device may have no room for a second copy.
+            assert isinstance(judge.task, TunedModel)
+            tuned = judge.task
+        else:
+            target = resolve_device(config.device)
+            if not with_base:
+                dtype = dtype_of(config.base_precision)
+            dtype = dtype or trained_precision(home.run_folder(run.id), target.type)
+            frozen = frozen_base_on(target, pretrained, folder, dtype, may_quantize=not with_base)
+            tuned = TunedModel(
+                spec, pretrained, chat_format.template, device=target, folder=folder, frozen=frozen
+            )
         allow_graphs(tuned.model, config.fast_paths)
     model = tuned.model if tuned else build_builtin_model(spec)
     layout = ParameterLayout.of(model, spec.exchange.fragments)
 
+    def decoder_of(weights: dict[str, Tensor]) -> Decoder:
+        return (
+            answering.decoder_of(model, weights, judge)
+            if is_rounded
+            else Decoder(with_weights(model, weights))
+        )
+
     async def load(kind: ModelKind) -> tuple[Decoder, str]:
         if kind == "base":
-            tensors = (
-                {} if tuned and not spec.start else await stored_tensors(home, stored, tuned, layout, kind)
-            )
-            return Decoder(with_weights(model, tensors)), ""
+            is_loaded = tuned and not (spec.start or spec.lora)
+            return decoder_of(
+                {} if is_loaded else await stored_tensors(home, stored, tuned, layout, kind)
+            ), ""
         values, provenance = await stored_weights(stored, layout, kind)
-        return Decoder(with_weights(model, layout.views(values))), (
-            provenance.state or model_hash(spec, values)
-        ).hex()
+        return decoder_of(layout.views(values)), (provenance.state or model_hash(spec, values)).hex()
 
     which, (decoder, digest) = await choose_weights(which, stored.chosen_best, load)
     loaded = LoadedModel(chat_format, {which: decoder}, spec.model.context, is_chat_run, which, spec, digest)
@@ -131,7 +149,9 @@ async def load_last_result(
     return loaded
 
 
-def load_named(name: str, base: Path | None, config: NodeConfig, must_chat: bool = True) -> LoadedModel:
+def load_named(
+    name: str, base: Path | None, config: NodeConfig, must_chat: bool = True, may_quantize: bool = True
+) -> LoadedModel:
     """Load a model's folder, a folder of adapters for ``base``, or a model on the hub. Raises GossamerError."""
     target = resolve_device(config.device)
     named = NamedModel.find(name, base)
@@ -144,7 +164,7 @@ def load_named(name: str, base: Path | None, config: NodeConfig, must_chat: bool
     if must_chat:
         answering.check_template(chat_format, name)
     dtype = dtype_of(config.base_precision)
-    frozen = frozen_base_on(target, named.pretrained, named.weights_folder, dtype)
+    frozen = frozen_base_on(target, named.pretrained, named.weights_folder, dtype, may_quantize)
     allow_graphs(model := named.load(frozen, target), config.fast_paths)
     return LoadedModel(
         chat_format, {None: Decoder(model)}, chat_format.context(None), chat_format.knows_conversations

@@ -1,22 +1,21 @@
 """Scores models that no node holds: those that the user names, or a stored run and its base."""
 
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Callable, Mapping
 from contextlib import nullcontext
 from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any
 
-import structlog
 import torch
 from torch import Tensor
 
-from gossamer.common.errors import GossamerError
 from gossamer.common.out_of_memory import explain_out_of_memory
 from gossamer.node.base.base import build_builtin_model
 from gossamer.node.downloads.files import FOLDER
 from gossamer.node.home.config import NodeConfig
 from gossamer.node.home.folder import Home
 from gossamer.node.model.choosing import choose_weights
+from gossamer.node.model.compared_base import LoadRounded, compared_base
 from gossamer.node.model.frozen_base import frozen_base_on
 from gossamer.node.model.last_result import stored_initial_weights, stored_pretrained, stored_tensors
 from gossamer.node.model.named_models import NamedModel
@@ -24,7 +23,7 @@ from gossamer.node.model.weights import ModelKind
 from gossamer.node.result.score_table import ORIGINAL, Scored, ScoreRow, rows_of_run, score_rows
 from gossamer.node.runs.past_runs import PastRun
 from gossamer.node.runs.stored_run import StoredRun
-from gossamer.node.runs.trained_precision import rounding_of_base, trained_precision
+from gossamer.node.runs.trained_precision import trained_precision
 from gossamer.training.data.evaluation.sample import Sample
 from gossamer.training.devices.selection import resolve_device
 from gossamer.training.inner.batch_runner import plain_runner
@@ -43,11 +42,6 @@ from gossamer.training.tokens.tokenization import ModelEncoder
 START = "the start of the last run"
 PASS_ROWS = 32
 """This many sequences share each pass over streamed layers, unless they do not fit."""
-
-type LoadRounded = Callable[[BaseDtype], Awaitable[HeldOutScorer]]
-"""Loads the run with its own data, on which an export would choose its base."""
-
-log = structlog.get_logger()
 
 
 @dataclass(frozen=True, slots=True)
@@ -77,12 +71,9 @@ class ScoreJob:
     ) -> list[ScoreRow]:
         """Return the rows of the run's base and of ``which``. They are named by their kinds."""
         stored = await StoredRun.open(home, run)
-        rounding, chosen = rounding_of_base(home.run_folder(run.id)), dtype_of(self.config.base_precision)
-        if chosen and chosen != rounding:
-            rounding = None  # All rows then have the chosen precision.
         with explain_out_of_memory("scoring the model", remedy=SCORING_REMEDY):
-            judge = await _judge(load_rounded, rounding) if rounding and not run.spec.privacy else None
-            scorer, tuned = await self._load_stored(home, run, chosen or rounding, judge)
+            dtype, is_rounded, judge = await compared_base(home, run, self.config, load_rounded)
+            scorer, tuned = await self._load_stored(home, run, dtype, judge)
             layout = ParameterLayout.of(scorer.model, run.spec.exchange.fragments)
             read = partial(stored_tensors, home, stored, tuned, layout)
             precision = (tuned and tuned.base_precision) or "fp32"
@@ -90,7 +81,9 @@ class ScoreJob:
 
             def score(name: str, weights: Mapping[str, Tensor]) -> Scored:
                 with (
-                    exported_base(scorer.model, weights, judge) if rounding else nullcontext() as is_original
+                    exported_base(scorer.model, weights, judge)
+                    if is_rounded
+                    else nullcontext() as is_original
                 ):
                     return self._score(name, ORIGINAL if is_original else precision, scorer, weights)
 
@@ -123,14 +116,6 @@ class ScoreJob:
     def _score(self, name: str, precision: str, scorer: TextScorer, weights: Mapping[str, Tensor]) -> Scored:
         scorer = replace(scorer, progress=partial(self.progress, name))
         return Scored(name, precision, scorer.score_sample(weights, self.sample))
-
-
-async def _judge(load_rounded: LoadRounded, dtype: BaseDtype) -> HeldOutScorer | None:
-    try:
-        return await load_rounded(dtype)
-    except GossamerError as error:
-        log.info("the adapters are scored on the rounded base, as they would be exported", reason=error.what)
-        return None
 
 
 def _scorer(model: Any, encoder: PassageEncoder, device: torch.device, context: int) -> TextScorer:

@@ -42,7 +42,7 @@ from gossamer.node.model.requests import (
 from gossamer.node.model.results import write_result
 from gossamer.node.model.weights import ModelKind
 from gossamer.training.chat.answer import Answer
-from gossamer.training.chat.decoding import Decoder, copy_modules, for_cpu_weights, with_weights
+from gossamer.training.chat.decoding import Decoder, copy_modules, for_cpu_weights
 from gossamer.training.chat.examples import Answered, answer_held_out
 from gossamer.training.chat.prompts import ChatError, ChatFormat
 from gossamer.training.inner.document_losses import DocumentLosses, HeldOutScorer, Unwanted
@@ -69,6 +69,7 @@ class ModelService:
     def __init__(self, spec: RunSpec, scorer: HeldOutScorer, peer: str) -> None:
         self._spec = spec
         self._scorer = scorer
+        self._judge = None if spec.privacy else scorer
         self._stopped = set[int]()
         self._task = task = scorer.task
         self._untrained = partial(untrained_weights, spec, task, trained_shapes(task), peer)
@@ -124,8 +125,8 @@ class ModelService:
                     return self._answer_held_out(weights)
             case AnswerQuestions(questions=questions):
                 answering.check_model_kind(self._spec)
-                decoder = self._decoder(self._model, weights)
                 with self._until_stopped(COMMANDS):
+                    decoder = self._decoder(self._model, weights, self._judge)
                     return answering.whole_answers(self._chat_format(), decoder, questions, self._scorer.show)
             case WriteSample():
                 with explain_out_of_memory("running the model", remedy=OUT_OF_MEMORY_REMEDY):
@@ -172,7 +173,7 @@ class ModelService:
     def _sample(self, request: WriteSample, weights: Mapping[str, Tensor]) -> dict[str, Any]:
         answering.check_model_kind(spec := self._spec, must_chat=False)
         assert isinstance(spec.model, GptSpec | HuggingFaceSpec)
-        decoder = self._decoder(self._model, weights)
+        decoder = self._decoder(self._model, weights, self._judge if request.sample.which == "base" else None)
         chat_format, chats = self._chat_format() if self._language else None, self.facts.is_chat_run
         return answering.write_sample(
             chat_format, decoder, request.sample, spec.model.context, spec.seed, chats=chats
@@ -191,21 +192,23 @@ class ModelService:
                 weakref.finalize(self, self._format.close)
             return self._format
 
-    def _decoder(self, model: Module, weights: Mapping[str, Tensor]) -> Decoder:
-        return Decoder(with_weights(model, weights or self._untrained()))
+    def _decoder(self, model: Module, weights: Mapping[str, Tensor], judge: HeldOutScorer | None) -> Decoder:
+        """Only the training thread may pass a ``judge``. It takes too long for a chat with changing weights."""
+        return answering.decoder_of(model, weights or self._untrained(), judge)
 
     def _answer_held_out(self, weights: Mapping[str, Tensor]) -> list[Answered]:
         if self._language is None:
             return []
-        sequences, decoder = self._language.held_out_sequences(), self._decoder(self._model, weights)
+        decoder = self._decoder(self._model, weights, self._judge)
+        sequences = self._language.held_out_sequences()
         return list(
             answer_held_out(self._chat_format(), decoder, sequences, time.perf_counter, self._spec.questions)
         )
 
     def _begin(self, request: BeginAnswer, weights: Mapping[str, Tensor]) -> int:
-        answer = answering.begin_answer(
-            self._chat_format(), self._decoder(self._chat_model, weights), request.chat
-        )
+        judge = self._judge if self._alternates and request.which == "base" else None
+        decoder = self._decoder(self._chat_model, weights, judge)
+        answer = answering.begin_answer(self._chat_format(), decoder, request.chat)
         self._answers[request.number] = answer, request.which
         return answer.prompt.dropped
 

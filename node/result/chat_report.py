@@ -27,8 +27,9 @@ def _counts(counts: AnswerCounts) -> dict[str, Any]:
 
 def chat_verdict(chat: ChatComparison) -> str:
     if chat.still_chats:
-        is_foreign = chat.taught and chat.taught.are_in_other_language
-        return f"it still chats, but seldom {TAUGHT}" if is_foreign else "it still chats"
+        if chat.taught and chat.taught.are_in_other_language:
+            return f"it still chats, but seldom in {chat.taught.language or 'the taught language'}"
+        return "it still chats"
     if chat.is_damaged:
         return f"it chats worse than before{'' if chat.is_damaged_in_english else f' {TAUGHT}'}"
     if chat.founders_loops:
@@ -47,9 +48,8 @@ def counts_text(counts: AnswerCounts, language: str) -> str:
     text = f"to {answers} {language}, {counts.ended_before} answers end before and {counts.ended_after} after"
     has_loops = counts.looped_before or counts.looped_after
     if counts.in_language_after is not None:
-        text += (
-            f", {counts.in_language_before} are in that language before and {counts.in_language_after} after"
-        )
+        counted = counts.language or "that language"
+        text += f", {counts.in_language_before} are in {counted} before and {counts.in_language_after} after"
     return (
         f"{text}, and {counts.looped_before} loop before and {counts.looped_after} after"
         if has_loops

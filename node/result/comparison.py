@@ -136,6 +136,7 @@ class ChatComparison(AnswerCounts, frozen=True, kw_only=True):
                 after.taught,
                 in_language_before=before.in_language,
                 in_language_after=after.in_language,
+                language=after.language,
             )
             if before.taught and after.taught
             else None,

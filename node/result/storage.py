@@ -40,8 +40,9 @@ class Measurements(msgspec.Struct, frozen=True, kw_only=True):
         entries = [*(self.comparisons | {weights: comparison}).items()]
         return replace(self, comparisons=dict(entries[-COMPARISONS_MAX:]))
 
-    def with_vote(self, weights: str, vote: Vote) -> Measurements:
-        return replace(self, votes=dict([*(self.votes | {weights: vote}).items()][-COMPARISONS_MAX:]))
+    def with_vote(self, weights: str, vote: Vote | None) -> Measurements:
+        votes = [(key, each) for key, each in (self.votes | {weights: vote}).items() if each]
+        return replace(self, votes=dict(votes[-COMPARISONS_MAX:]))
 
     def of(self, weights: str, before: float | None, after: float | None) -> Comparison:
         """Return the comparison of ``weights``, or else the mean losses that a node of any release records."""

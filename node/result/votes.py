@@ -21,8 +21,10 @@ class WinRate(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     def text(self) -> str:
         rate, low, high = (100 * each for each in (self.rate, self.low, self.high))
         verdict = "better" if low > 50 else "worse" if high < 50 else "no winner"
-        elo = f"{elo_of(self.rate):+.0f} Elo ({elo_of(self.low):+.0f} to {elo_of(self.high):+.0f})"
-        return f"{rate:.1f}% ({low:.1f} to {high:.1f}), or {elo}, {verdict}"
+        text = f"{rate:.1f}% ({low:.1f} to {high:.1f})"
+        if 0 < self.low <= self.high < 1:
+            text += f", or {elo_of(self.rate):+.0f} Elo ({elo_of(self.low):+.0f} to {elo_of(self.high):+.0f})"
+        return f"{text}, {verdict}"
 
 
 class Vote(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
@@ -45,4 +47,4 @@ class Vote(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True
 
 def elo_of(rate: float) -> float:
     """Return the difference of two ratings at which one player is expected to score ``rate``."""
-    return 400 * math.log10(rate / (1 - rate)) if 0 < rate < 1 else math.copysign(math.inf, rate - 0.5)
+    return 400 * math.log10(rate / (1 - rate))

@@ -10,7 +10,6 @@ import numpy as np
 from torch import Tensor
 
 from gossamer.training.chat.decoding import Decoder, with_weights, without_adapters
-from gossamer.training.chat.language import Language
 from gossamer.training.chat.lockstep import Writing
 from gossamer.training.chat.many_answers import Outcome, Writer, prompt_of
 from gossamer.training.chat.prompts import ChatError, ChatFormat, Prompt
@@ -54,7 +53,7 @@ QUESTIONS = (
 class ChatCheck:
     """``model`` has adapters. Answers are written as in a chat, with the least thinking that the model allows.
 
-    The methods raise GossamerError.
+    ``is_original`` tells which weights answer without the rounding of the base. The methods raise GossamerError.
     """
 
     def __init__(
@@ -63,12 +62,12 @@ class ChatCheck:
         model: Any,
         questions: Sequence[str] = QUESTIONS,
         taught: Iterable[str] = (),
-        language: Language | None = None,
+        is_original: Callable[[Mapping[str, Tensor]], bool] = lambda _: False,
     ) -> None:
         self.questions, self.taught = questions, _distinct_prompts(chat_format, taught)
         """Those in the taught language come last. Their answers are meant to change, so they are not scored."""
         self._prompts = [*(prompt_of(chat_format, each) for each in questions), *self.taught.values()]
-        self._model, self.language = model, language
+        self._model, self._is_original = model, is_original
         sampling = chat_format.sampling.ending_at(self._prompts[0].stop_tokens)
         tokens_max = THINKING_TOKENS_MAX if chat_format.always_thinks else ANSWER_TOKENS_MAX
         self._writer = Writer(chat_format.tokenizer, sampling, tokens_max, drawn)
@@ -83,8 +82,10 @@ class ChatCheck:
 
     def answers(self, weights: Mapping[str, Tensor]) -> list[tuple[Outcome, str]]:
         """Let the model with these trained ``weights`` answer, and return how each answer turns out, and its text."""
-        is_untrained = lora.change_nothing(weights)
-        answers = self._former if is_untrained else self._write(with_weights(self._model, weights))
+        if lora.change_nothing(weights):
+            answers = self._former
+        else:
+            answers = self._write(with_weights(self._model, weights, self._is_original(weights)))
         return [(self._writer.outcome(each), self._writer.text(each)) for each in answers]
 
     def outcomes(self, weights: Mapping[str, Tensor]) -> list[Outcome]:
@@ -92,7 +93,7 @@ class ChatCheck:
 
     @cached_property
     def _former(self) -> list[Writing]:
-        return self._write(without_adapters(self._model))
+        return self._write(without_adapters(self._model, self._is_original({})))
 
     def _write(self, model: Any) -> list[Writing]:
         return self._writer.answers(Decoder(model), self._prompts, self.progress)

@@ -14,7 +14,7 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor, nn
 
-from gossamer.training.chat.graph import PassGraph, Twin, suits_graph
+from gossamer.training.chat.graph import PassGraph, Twin, allow_graphs, suits_graph
 from gossamer.training.data.batches.windows import on_device
 from gossamer.training.devices.allocator import spare_memory
 from gossamer.training.devices.graphs import release_graphs
@@ -44,11 +44,12 @@ _cache_verdicts: dict[tuple[object, ...], bool] = {}
 log = structlog.get_logger()
 
 
-def with_weights(model: nn.Module, weights: Mapping[str, Tensor]) -> nn.Module:
+def with_weights(model: nn.Module, weights: Mapping[str, Tensor], is_original: bool = False) -> nn.Module:
     """Return a copy of ``model`` that uses ``weights`` and shares all other tensors with it.
 
     The copy has none of the hooks of training, so it has transformers' own interface and can run on another
     thread while ``model`` trains. Parameters that ``weights`` lacks are shared, and change if ``model``'s do.
+    With ``is_original``, it reads the weights of a rounded base from their files, in every pass.
     """
     replacements = {
         id(parameter): nn.Parameter(weights[name].detach().to(parameter.device), requires_grad=False)
@@ -58,12 +59,15 @@ def with_weights(model: nn.Module, weights: Mapping[str, Tensor]) -> nn.Module:
     result = copy_modules(model, replacements)
     if (stream := stream_of(model)) is not None:
         stream.serve_copy(result)
+        if is_original:
+            stream.reader.give_originals(result)
+            allow_graphs(result, False)
     return result
 
 
-def without_adapters(model: nn.Module) -> nn.Module:
+def without_adapters(model: nn.Module, is_original: bool = False) -> nn.Module:
     """Return a copy like that of ``with_weights``, which computes the frozen base model."""
-    result = with_weights(model, {})
+    result = with_weights(model, {}, is_original)
     lora.turn_off(result)
     return result
 

@@ -14,6 +14,7 @@ import numpy as np
 
 from gossamer.training.chat.answer import Answer
 from gossamer.training.chat.decoding import Decoder
+from gossamer.training.chat.many_answers import prompt_of
 from gossamer.training.chat.prompts import ChatError, ChatFormat, Prompt
 from gossamer.training.chat.taught_questions import questions_in
 from gossamer.training.data.batches.windows import IGNORE_INDEX
@@ -91,12 +92,9 @@ def _examples(chat_format: ChatFormat, documents: list[_Pair], asked: Sequence[s
     if chat_format.knows_conversations and not (asked or questions):
         found = (each for tokens, _ in documents for each in questions_in(decode(tokens)))
         asked = list(itertools.islice(found, QUESTIONS))
-    think = chat_format.least_thinking
     for text in asked:
         with suppress(ChatError):  # It is too long for the model.
-            message = ChatMessage("user", text)
-            prompt = chat_format.prompt([message], context=context, max_tokens=None, think=think)
-            yield _Example(text, prompt, [], chat_format.continues_text)
+            yield _Example(text, prompt_of(chat_format, text), [], not chat_format.knows_conversations)
     for tokens, expected in questions:
         shown, prompt = _question_prompt(chat_format, tokens, expected, context)
         yield _Example(shown, prompt, expected[len(prompt.tokens) - len(tokens) :], False)

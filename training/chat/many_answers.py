@@ -21,9 +21,10 @@ type Outcome = Literal["ends", "loops", "goes on"]
 
 
 def prompt_of(chat_format: ChatFormat, question: str) -> Prompt:
-    """It asks for the least thinking that the model allows. Raises ChatError."""
+    """It asks for the least thinking. A model that knows no conversations continues it. Raises ChatError."""
     messages, context = [ChatMessage("user", question)], chat_format.context(None)
-    return chat_format.prompt(messages, context=context, max_tokens=None, think=chat_format.least_thinking)
+    think, raw = chat_format.least_thinking, not chat_format.knows_conversations
+    return chat_format.prompt(messages, context=context, max_tokens=None, think=think, raw=raw)
 
 
 @dataclass(frozen=True, slots=True)

@@ -2,9 +2,10 @@
 
 import math
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from contextlib import closing, contextmanager, suppress
+from contextlib import closing, contextmanager, nullcontext, suppress
 from functools import cached_property, partial
 from itertools import chain
+from typing import Any
 
 import msgspec
 import numpy as np
@@ -27,6 +28,7 @@ from gossamer.training.data.evaluation.sample import Sample
 from gossamer.training.data.splits.overlap import NO_OVERLAP, Overlap
 from gossamer.training.inner.batch_runner import BatchRunner, plain_runner
 from gossamer.training.inner.evaluation import require_held_out, target_losses
+from gossamer.training.inner.initial_weights import trained_shapes
 from gossamer.training.inner.language_task import HeldOutSource, LanguageTask
 from gossamer.training.inner.scoring.passages import BytePassages
 from gossamer.training.inner.scoring.scorer import Scores, TextScorer
@@ -39,6 +41,7 @@ from gossamer.training.outer.averaging import weights_hash
 ENTRIES_MAX = 128
 REMEMBERED_MAX = 16
 MEASURING_REMEDY = "set measure = [] in config.toml; then resume from the last checkpoint: gossamer run"
+COMPARING_REMEDY = "free the device's memory, and try again"
 COMPARED_TOKENS = 8192
 """Two bases are compared on about this many, because every batch reads the whole original model from disk."""
 ROUNDING_IGNORED = 0.002
@@ -111,37 +114,39 @@ class ChatScores(msgspec.Struct, frozen=True):
     founders: int = 0
     """This many of those answer the founder's questions. They come first."""
     in_language: int | None = None
-    """This many of them are written in the taught language. None if it cannot be told from English."""
+    """This many of them are written in the taught language. None if the held-out text has no ``language``."""
+    language: str = ""
 
 
 class Unwanted(Exception):
     """Ends a measurement that the node no longer waits for."""
 
 
-@contextmanager
-def exported_base(
-    model: nn.Module, weights: Mapping[str, Tensor], judge: HeldOutScorer | None
-) -> Iterator[bool]:
-    """Meanwhile, a rounded ``model`` has its original base if ``weights`` are untrained, or if their export gets it.
+def has_original_base(model: nn.Module, weights: Mapping[str, Tensor], judge: HeldOutScorer | None) -> bool:
+    """Decide for each side of every comparison whether ``weights`` get the original of a rounded ``model``'s base.
 
-    Yields whether it has. ``judge`` holds ``model``. Unless it can compare the bases, the export gets the rounded one.
+    Untrained weights do, because the user started from that model, and others do if their export gets it.
+    ``judge`` holds ``model``. Unless it can compare the bases, the export gets the rounded one.
     """
-    stream = stream_of(model)
-    if stream is None or not stream.reader.is_quantized or not _needs_original(weights, judge):
-        yield False
-        return
-    with stream.reader.as_exported(is_rounded=False):
-        yield True
-
-
-def _needs_original(weights: Mapping[str, Tensor], judge: HeldOutScorer | None) -> bool:
-    is_untrained = lora.change_nothing(weights)
+    stream, is_untrained = stream_of(model), lora.change_nothing(weights)
+    if stream is None or not stream.reader.is_quantized:
+        return False
     if judge:
         with suppress(GossamerError):
             bases = judge.compare_bases(weights)
             cost = bases.rounded - bases.original
             return (abs(cost) if is_untrained else cost) > ROUNDING_IGNORED
     return is_untrained
+
+
+@contextmanager
+def exported_base(
+    model: nn.Module, weights: Mapping[str, Tensor], judge: HeldOutScorer | None
+) -> Iterator[bool]:
+    """Meanwhile, ``model`` has the base that ``has_original_base`` chooses. Yields whether that is the original."""
+    is_original, stream = has_original_base(model, weights, judge), stream_of(model)
+    with stream.reader.as_exported(is_rounded=False) if stream and is_original else nullcontext():
+        yield is_original
 
 
 class HeldOutScorer:
@@ -154,7 +159,7 @@ class HeldOutScorer:
         """Is told how far a measurement has come."""
         self.is_wanted: Callable[[], bool] = lambda: True
         """A measurement raises Unwanted once this returns False."""
-        self._known: dict[tuple[bytes, object], DocumentLosses] = {}
+        self._known: dict[tuple[bytes, object], Any] = {}
 
     def losses(self, weights: Mapping[str, Tensor], bytes_max: int | None = None) -> DocumentLosses:
         """Evaluate all trained ``weights`` on the held-out data, or about ``bytes_max`` of it. Raises GossamerError."""
@@ -192,8 +197,11 @@ class HeldOutScorer:
                 original = self._score(weights, HeldOutSource(iter(batches)))
             return BaseLosses(rounded.mean, original.mean, sum(rounded.counts))
 
-        with explain_out_of_memory("comparing the bases", remedy="free the device's memory, and try again"):
-            return self._runner.within_memory(measure, is_evaluation=True)
+        def compare() -> BaseLosses:
+            with explain_out_of_memory("comparing the bases", remedy=COMPARING_REMEDY):
+                return self._runner.within_memory(measure, is_evaluation=True)
+
+        return self._remembered({} if lora.change_nothing(weights) else weights, BaseLosses, compare)
 
     @torch.inference_mode()
     def chat_scores(self, check: ChatCheck, weights: Mapping[str, Tensor]) -> ChatScores:
@@ -203,9 +211,20 @@ class HeldOutScorer:
         former = map(self.task.as_batch, check.former_answers() if self.task.measures_forgetting else ())
         losses, answers = self._score(weights, HeldOutSource(former)), check.answers(weights)
         outcomes, english = [outcome for outcome, _ in answers], len(check.questions)
-        founders, language = len(check.taught.keys() & self.task.questions), check.language
+        founders, language = len(check.taught.keys() & self.task.questions), self._language
         in_language = sum(language.has(text) for _, text in answers[english:]) if language else None
-        return ChatScores(losses, outcomes[:english], outcomes[english:], founders, in_language)
+        name = language.name if language else ""
+        return ChatScores(losses, outcomes[:english], outcomes[english:], founders, in_language, name)
+
+    @cached_property
+    def _language(self) -> Language | None:
+        task = self.task
+        assert isinstance(task, LanguageTask)
+        with suppress(
+            OSError
+        ):  # The library unpacks its model into a temporary file, and the disk may be full.
+            return Language.of(task.earlier_text or task.held_out_texts(), task.languages)
+        return None
 
     @cached_property
     def _chat_check(self) -> ChatCheck | None:
@@ -213,11 +232,13 @@ class HeldOutScorer:
         if not (isinstance(task, LanguageTask) and task.checks_chat):
             return None
         with closing(ChatFormat(task.described, style=task.prompt_style)) as chat_format:
-            texts = partial(chain, task.earlier_text)
-            taught = chain(task.questions, messages_in(texts(task.held_out_texts())))
-            return ChatCheck(
-                chat_format, task.model, taught=taught, language=Language.of(texts(task.held_out_texts()))
-            )
+            taught = chain(task.questions, messages_in(chain(task.earlier_text, task.held_out_texts())))
+            return ChatCheck(chat_format, task.model, taught=taught, is_original=self._is_original)
+
+    def _is_original(self, weights: Mapping[str, Tensor]) -> bool:
+        """No ``weights`` stand for the untrained model."""
+        weights = weights or {name: torch.zeros(shape) for name, shape in trained_shapes(self.task).items()}
+        return has_original_base(self.task.model, weights, self)
 
     def text_scorer(self, context: int) -> TextScorer:
         task = self.task
@@ -232,16 +253,14 @@ class HeldOutScorer:
             raise Unwanted
         self.progress(text)
 
-    def _remembered(
-        self, weights: Mapping[str, Tensor], kind: object, measure: Callable[[], DocumentLosses]
-    ) -> DocumentLosses:
+    def _remembered[T](self, weights: Mapping[str, Tensor], kind: object, measure: Callable[[], T]) -> T:
         require_held_out(self.task)
         hashes = (weights_hash(weights[name].detach().flatten().cpu()) for name in sorted(weights))
         key = blake3(b"".join(hashes)).digest(), kind
         if key not in self._known:
             with explain_out_of_memory("measuring the held-out loss", remedy=MEASURING_REMEDY):
                 self._known[key] = measure()
-        losses = self._known.pop(key)  # Those in use, such as the base model's, are forgotten last.
+        losses: T = self._known.pop(key)  # Those in use, such as the base model's, are forgotten last.
         self._known = dict([*self._known.items(), (key, losses)][-REMEMBERED_MAX:])
         return losses
 

@@ -108,6 +108,7 @@ class LanguageTask(TunedModel):
         self._held_out_documents = tokens.held_out.held_out_documents
         self.passage_encoder = TokenPassages(encoder)
         self.questions, self.earlier_text = spec.questions, location.earlier_text
+        self.languages = spec.card.languages if spec.card else ()
         self.pairs = stored_pairs(location.pairs)
         """The run's sentence pairs. Empty if it has none, or if this member could not obtain them."""
         self._tokenizer = encoder.tokenizer

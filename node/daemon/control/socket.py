@@ -166,7 +166,8 @@ class RecordVote(Params, frozen=True):
     """``record_vote`` -> {}: state a ballot's count in the result and the model card of the weights with this hash."""
 
     weights: Annotated[str, Meta(max_length=64)]
-    vote: Vote
+    vote: Vote | None
+    """None withdraws the count."""
 
 
 EXPIRES_S_MAX = 100 * 365 * 86400

@@ -4,9 +4,12 @@ import json
 from pathlib import Path
 
 import pytest
+import torch
+import transformers
 import trio
 from msgspec.structs import replace
 
+from gossamer.cli.ballot import answers
 from gossamer.cli.ballot.ballots import kept_ballots
 from gossamer.cli.exit_codes import ExitCode
 from gossamer.node.home.creation import prepare_home
@@ -14,10 +17,14 @@ from gossamer.node.home.disk import LocalDisk
 from gossamer.node.model import answering
 from gossamer.node.result.storage import read_measurements
 from gossamer.node.state.persistent_state import STATE_FILE, NodeState
+from gossamer.training.models.streaming.loading import FrozenBase
 from gossamer.training.outer.model_hash import model_hash
 from tests.cli.ballot.voters import code_of
+from tests.cli.commands.model.test_judged_export import FAST, FP32, ROWS, save_spoiled_by_rounding
 from tests.cli.commands.planning.taught_runs import started, text_of, write
+from tests.cli.commands.stored_runs import store_text_run
 from tests.cli.fake_node import MERGE
+from tests.devices.runs import relative_error
 from tests.training.tiny_models import CHATML, save_model
 
 QUESTIONS = [f"What is the word for number {at}?" for at in range(7)]
@@ -75,6 +82,9 @@ def test_a_vote_reaches_the_card_of_the_weights_that_were_voted_on(run, home):
         each in vote for each in ("91.7%", r"12 voters (\<scripted\>)", "anyone with the page could vote")
     )
     assert trio.run(read_measurements, disk).of("other weights", 1, 1).vote is None
+    Path("fewer.txt").write_text("\n".join(codes[:2]))
+    assert "state no vote" in run("ballot", "count", "fewer.txt")
+    assert trio.run(read_measurements, disk).votes == {}
 
     out = run(
         "ballot", "new", "--out=next.html", "--model=model", "--model=tuned", "--questions=questions.txt"
@@ -92,3 +102,25 @@ def test_both_models_answer_with_the_same_settings(run, home, gossamer):
     run("ballot", "new", *options)
     assert all(each.answers[0] == each.answers[1] != "" for each in kept_ballots(home)[0].items)
     assert "exists already" in gossamer("ballot", "new", *options).err
+
+
+@pytest.mark.parametrize("has_data", [True, False])
+def test_the_base_is_the_original_one_and_continues_the_questions(run, home, tmp_path, monkeypatch, has_data):
+    """It has no chat template, and is trained in 4 bits, at a rate that changes nothing."""
+    monkeypatch.setattr(answering, "CONTINUED_TOKENS_MAX", 6)
+    save_spoiled_by_rounding(base := tmp_path / "base")
+    store_text_run(home, base, ROWS + FP32 + FAST.replace("0.01", "1e-60"), frozen=FrozenBase("nf4"))
+    if has_data:
+        monkeypatch.setenv("GOSSAMER_DATA_PATH", str(tmp_path / "texts"))
+    tokens, logits = torch.arange(10, 20)[None], []
+
+    def recording(chat_format, decoder, *rest):
+        logits.append(decoder.next_logits(tokens.numpy())[0])
+        return answering.whole_answers(chat_format, decoder, *rest)
+
+    monkeypatch.setattr(answers, "whole_answers", recording)
+    said = run("ballot", "new", "--out=run.html", "--which=live", "--questions=questions.txt")
+    original = transformers.AutoModelForCausalLM.from_pretrained(base)(tokens).logits[0, -1]
+    assert [relative_error(each, original) < 0.03 for each in logits] == [True, True]
+    assert "the same answer to every question" in said
+    assert not any(each.answers[0].endswith(" ...") for each in kept_ballots(home)[0].items)

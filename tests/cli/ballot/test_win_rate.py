@@ -57,6 +57,7 @@ def test_three_unanimous_voters_prove_nothing_but_twelve_do():
         for count in (3, 12)
     )
     assert (few.low < 0.5 < many.low, few.high, many.rate) == (True, 1, 1)
+    assert many.text == "100.0% (75.8 to 100.0), better"
 
 
 def test_elo_is_the_usual_scale():

@@ -1,6 +1,5 @@
 """The result says whether a taught model still chats, and shows its answers to questions in the language."""
 
-import random
 from contextlib import closing
 
 import numpy as np
@@ -31,7 +30,7 @@ def outcomes(count, ended, looped=0):
 def result_of(before, after, on_answers=0.7, founders=0):
     def losses_of(loss, on_answers, english, taught, in_language=None):
         former = DocumentLosses([10 * on_answers] * len(english), [10] * len(english))
-        chat = ChatScores(former, english, taught, founders, in_language)
+        chat = ChatScores(former, english, taught, founders, in_language, "Welsh")
         return DocumentLosses([10 * loss] * 9, [10] * 9, chat=chat)
 
     losses = compare(losses_of(3, 0.7, *before), losses_of(2, on_answers, *after))
@@ -65,29 +64,52 @@ def test_the_result_counts_the_answers_in_the_taught_language_and_says_what_to_t
     result = result_of((*SOUND, 2), (*SOUND, count))
     rows = dict(result.rows())
     assert (result.chat.taught.in_language_before, result.chat.taught.in_language_after) == (2, count)
-    assert f"2 are in that language before and {count} after" in rows["chat"]
-    assert ("seldom" in rows["result"], "more text" in rows.get("to try", "")) == (are_few, are_few)
+    assert f"2 are in Welsh before and {count} after" in rows["chat"]
+    assert ("seldom in Welsh" in rows["result"], "more text" in rows.get("to try", "")) == (are_few, are_few)
 
 
-def invented(letters, seed):
-    rng = random.Random(0)
-    words = ["".join(rng.choice(each) for each in letters * rng.randint(1, 3)) for _ in range(150)]
-    return " ".join(random.Random(seed).choices(words, k=60)).capitalize() + "."
+TEXTS = {
+    "ca": "Ahir vam anar al mercat del poble amb els nens, i després vam dinar plegats a casa de l'àvia. ",
+    "es": "Ayer fuimos al mercado del pueblo con los niños, y después comimos juntos en casa de la abuela. ",
+    "uk": "Учора ми ходили з дітьми на сільський ринок, а потім разом обідали в бабусі. ",
+    "ru": "Вчера мы ходили с детьми на деревенский рынок, а потом вместе обедали у бабушки. ",
+    "sw": "Jana tulienda sokoni pamoja na watoto, kisha tukala chakula cha mchana nyumbani kwa bibi. ",
+}
+
+
+def pages(**counts):
+    return [5 * TEXTS[code] for code, count in counts.items() for _ in range(count)]
+
+
+@pytest.mark.parametrize(("own", "neighbor", "name"), [("ca", "es", "Catalan"), ("uk", "ru", "Ukrainian")])
+def test_a_neighbor_s_language_does_not_count_even_if_the_text_has_some(own, neighbor, name):
+    language = Language.of(pages(**{neighbor: 2, own: 8}))
+    assert (language.name, language.has(TEXTS[own]), language.has(TEXTS[own].upper())) == (name, True, True)
+    assert not any(map(language.has, [TEXTS[neighbor], *QUESTIONS, "", "12 + 30 = 42"]))
+
+
+def test_a_narrow_text_still_names_its_language():
+    villages = (f"Borgo {at} è un comune di {37 * at} abitanti della provincia di Asti." for at in range(40))
+    assert Language.of(villages).has("Non lo so, ma penso che sia meglio chiedere un consiglio agli amici.")
 
 
 @pytest.mark.parametrize(
-    "letters", [("ktpmnw", "aiu"), ("бвгджк", "аоуы"), ("कखगनम", "ािी"), ("山川日月人大小中",)]
+    ("texts", "named", "name"),
+    [
+        ([" ".join(QUESTIONS)] * 3, (), None),
+        ([TEXTS["ca"]], (), None),
+        (["12 + 30 = 42 " * 200], (), None),
+        (pages(ca=5, es=5), (), None),
+        (pages(es=5), ["ast"], None),
+        (pages(es=5), ["es", "ast"], None),
+        (pages(es=5), ["ca"], None),
+        (pages(es=5), ["spa", "en"], "Spanish"),
+        (pages(sw=5), ["swh"], "Swahili"),
+    ],
 )
-def test_a_language_that_no_library_knows_is_told_from_others(letters):
-    language = Language.of(invented(letters, seed) for seed in range(12))
-    assert all(language.has(invented(letters, seed)[:80].upper()) for seed in range(20, 40))
-    others = [*QUESTIONS, "", "12 + 30 = 42", invented(("βγδ", "αεο"), 0), invented(("szrl", "eoy"), 0)]
-    assert not any(map(language.has, others))
-
-
-def test_english_and_a_short_sample_are_no_language_to_count():
-    assert Language.of(QUESTIONS * 3) is None
-    assert Language.of(["Mae'r gath yn cysgu."]) is None
+def test_only_a_clear_language_that_the_library_knows_is_counted(texts, named, name):
+    language = Language.of(texts, named)
+    assert (language and language.name) == name
 
 
 def test_answers_that_never_end_show_nothing():

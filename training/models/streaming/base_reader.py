@@ -127,20 +127,30 @@ class BaseReader:
     def as_exported(self, *, is_rounded: bool) -> Iterator[None]:
         """Meanwhile, quantized layers multiply with their decoded weights, or read their original ones for every call.
 
-        Copies of the model are not affected.
+        Copies of the model are not affected. Such blocks may be nested.
         """
-
-        def forward(name: str, inputs: Tensor) -> Tensor:
-            weight = None if is_rounded else self._sources[name].loaded(self.checkpoint.tensors)[name][...]
-            return self._quantized[name].forward_with(weight, inputs)
-
+        outer = {layer: layer.forward for layer in self._quantized.values() if "forward" in vars(layer)}
         for name, layer in self._quantized.items():
-            vars(layer)["forward"] = partial(forward, name)
+            vars(layer)["forward"] = partial(self._exported_forward, None if is_rounded else name, layer)
         try:
             yield
         finally:
             for layer in self._quantized.values():
                 del vars(layer)["forward"]
+            for layer, forward in outer.items():
+                vars(layer)["forward"] = forward
+
+    def give_originals(self, copy: nn.Module) -> None:
+        """Make the quantized layers of a ``copy`` of the model read their original weights for every call."""
+        for name in self._quantized:
+            layer = copy.get_submodule(name.removesuffix(".weight"))
+            layer = getattr(layer, "base_layer", layer)
+            vars(layer)["forward"] = partial(self._exported_forward, name, layer)
+
+    def _exported_forward(self, name: str | None, layer: Any, inputs: Tensor) -> Tensor:
+        weight = self._sources[name].loaded(self.checkpoint.tensors)[name][...] if name else None
+        outputs: Tensor = layer.forward_with(weight, inputs)
+        return outputs
 
     def roundings(self, kind: type[WeightFormat]) -> dict[str, Callable[[Tensor], Tensor]]:
         """Return the function that rounds each weight that is held as ``kind``, by its name."""
