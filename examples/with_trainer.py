@@ -15,7 +15,7 @@ from transformers import GPT2Config, GPT2LMHeadModel, Trainer, TrainingArguments
 
 from gossamer.transformers import SwarmCallback
 
-CONTEXT = 32
+CONTEXT, BATCH = 32, 32
 
 text = inspect.getsource(argparse).encode()
 rows = torch.tensor(list(text)).unfold(0, CONTEXT, CONTEXT)
@@ -26,7 +26,12 @@ config = GPT2Config(
     vocab_size=256, n_positions=CONTEXT, n_embd=32, n_layer=1, n_head=2, bos_token_id=0, eos_token_id=0
 )
 arguments = TrainingArguments(
-    output_dir="tiny-gpt", max_steps=80, learning_rate=1e-2, logging_steps=20, dataloader_pin_memory=False
+    output_dir="tiny-gpt",
+    num_train_epochs=1,
+    per_device_train_batch_size=BATCH,
+    learning_rate=1e-2,
+    logging_steps=20,
+    dataloader_pin_memory=False,
 )
 where = sys.argv[1] if len(sys.argv) > 1 else "tiny-gpt"
 trainer = Trainer(

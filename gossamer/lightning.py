@@ -2,10 +2,11 @@
 
 import math
 import warnings
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
+from functools import partial
 from typing import Any
 
-from gossamer.loop.callback import BaseCallback, deepspeed_error, unsupported, xla_error
+from gossamer.loop.callback import IN_STEPS, BaseCallback, deepspeed_error, unsupported, xla_error
 from gossamer.loop.errors import log
 
 try:
@@ -32,6 +33,10 @@ class SwarmCallback(BaseCallback, Callback):  # type: ignore[misc]
     validation that stops it. If training raises an exception, the member leaves at once. With `fast_dev_run`, it does
     not join.
 
+    Members with the same data divide `max_epochs`, so that together they read the data that often. Each takes a share
+    of the steps that follows its speed, and `global_step` counts the steps of them all. With `max_steps` or manual
+    optimization, every member takes all of its steps.
+
     With manual optimization, a step is complete when the last optimizer in use has stepped. A member that joins late
     assumes that every optimizer steps once per batch, and does not advance the schedulers.
 
@@ -40,10 +45,9 @@ class SwarmCallback(BaseCallback, Callback):  # type: ignore[misc]
 
     Args:
         where: An invite or a run id, to join a run. Or a name, to start a run or to resume it.
-        reseed: Whether to give this member its own random seeds and its own order of the training data, so that
-            members with the same script and data train on different batches. Data that is not shuffled is read from
-            another starting point. A member that starts a run alone is never reseeded, and an `IterableDataset`
-            keeps its order.
+        reseed: Whether to make members with the same script and data train on different batches. They get their own
+            random seeds, and either divide the epochs or get their own order of the data. A member that starts a run
+            alone keeps its seeds, and an `IterableDataset` keeps its order. If false, the epochs are never divided.
         exit_wait_s: How long to wait for the other members after the last step, in seconds.
         **options: Keyword arguments of `gossamer.Swarm`, such as `home`, `private` and `wait_for`.
 
@@ -58,6 +62,8 @@ class SwarmCallback(BaseCallback, Callback):  # type: ignore[misc]
     _batches_to_skip = 0
     """How far into its first epoch the member starts."""
     _is_finished = False
+    _first_epoch = 0
+    _step_loss: Any = None
 
     def setup(self, trainer: Any, pl_module: Any, stage: str) -> None:
         if stage == "fit":
@@ -68,36 +74,79 @@ class SwarmCallback(BaseCallback, Callback):  # type: ignore[misc]
             log.info("not joining the swarm, because fast_dev_run is set")
             return
         plateaus = [config.scheduler for config in trainer.lr_scheduler_configs if config.reduce_on_plateau]
+        loaders = trainer.fit_loop._combined_loader.flattened
+        self._plan_division(
+            loaders, _last_step(trainer), _steps_per_epoch(trainer), obstacle=_obstacle(trainer)
+        )
         swarm = self._join(pl_module, trainer.optimizers, plateaus, steps=_last_step(trainer))
         loop, own_step = trainer.fit_loop, trainer.global_step // _counts_per_step(trainer)
         step = int(min(swarm.step, _last_step(trainer)))
         self._is_finished = step == _last_step(trainer)
         self._batches_to_skip = _skip_steps(trainer, own_step, step) if step > own_step else 0
-        is_varied = self._vary_data(swarm, loop._combined_loader.flattened, has_skipped=step > own_step)
-        if is_varied:
+        self._first_epoch, self._step_loss = trainer.current_epoch, None
+        if self._vary_data(swarm, loaders, has_skipped=step > own_step):
             iter(loop._data_fetcher)  # The loaders have already started on the old order.
+        # No hook can pass over a batch.
+        loop.epoch_loop.advance = partial(self._advance, trainer, type(loop.epoch_loop).advance)
 
-    def on_train_batch_start(self, trainer: Any, pl_module: Any, batch: Any, batch_idx: int) -> None:
+    def on_train_epoch_start(self, trainer: Any, pl_module: Any) -> None:
+        loop, epoch = trainer.fit_loop, trainer.current_epoch
+        is_shared = self._share_order(
+            loop._combined_loader.flattened, epoch, is_under_way=self._batches_to_skip > 0
+        )
+        if is_shared and epoch == self._first_epoch:
+            iter(loop._data_fetcher)
+
+    def _advance(self, trainer: Any, advance: Callable[..., None], fetcher: Any) -> None:
+        loop = trainer.fit_loop.epoch_loop
         # Lightning resets these counters after on_train_epoch_start.
         batches, self._batches_to_skip = self._batches_to_skip, 0
         if batches:
-            fetcher = trainer.fit_loop._data_fetcher
-            fetcher.fetched += batches
-            fetcher.done = fetcher.fetched >= trainer.num_training_batches
-            trainer.fit_loop.epoch_loop.batch_progress.increment_by(batches, is_last_batch=fetcher.done)
+            for _ in range(batches if self._other_holders else 0):
+                next(fetcher)
+            fetcher.fetched = batches
+            loop.batch_progress.increment_by(batches)
+        if loop.restarting or self._is_own(trainer.global_step):
+            advance(loop, fetcher)
+        else:
+            self._pass_batch(trainer, fetcher)
+
+    def _pass_batch(self, trainer: Any, fetcher: Any) -> None:
+        """Do everything but the training for a batch that another member trains on."""
+        assert self.swarm is not None
+        loop = trainer.fit_loop.epoch_loop
+        batch, *_ = next(fetcher)
+        loop.batch_progress.increment_by(1, is_last_batch=fetcher.done)
+        if loop._should_accumulate():
+            return
+        self.swarm._pass_step()
+        _set_counters(
+            loop.automatic_optimization.optim_progress.optimizer.step.total, trainer.global_step + 1
+        )
+        with warnings.catch_warnings():
+            warnings.simplefilter("ignore")  # Schedulers warn if the optimizer has not stepped yet.
+            for interval in ("step", "epoch") if loop._num_ready_batches_reached() else ("step",):
+                loop.update_lr_schedulers(interval, update_plateau_schedulers=False)
+        for callback in (self, *trainer.checkpoint_callbacks):
+            callback.on_train_batch_end(trainer, trainer.lightning_module, None, batch, loop.batch_idx)
 
     def on_train_batch_end(
         self, trainer: Any, pl_module: Any, outputs: Any, batch: Any, batch_idx: int
     ) -> None:
         if self.swarm is None or not self._is_open:
             return
+        epoch_loop = trainer.fit_loop.epoch_loop
         if (loss := outputs.get("loss") if isinstance(outputs, Mapping) else outputs) is not None:
-            self.swarm.log(loss=loss * trainer.accumulate_grad_batches)  # Lightning has divided it.
+            # Lightning has divided it among the step's batches.
+            self._step_loss = loss if self._step_loss is None else self._step_loss + loss
+        if self._step_loss is not None and not epoch_loop._should_accumulate():
+            self.swarm.log(loss=self._step_loss)
+            self._step_loss = None
         is_last_epoch = trainer.current_epoch + 1 == trainer.max_epochs
-        if (is_last_epoch and trainer.is_last_batch) or 0 <= trainer.max_steps <= trainer.global_step:
+        is_last_batch = epoch_loop._num_ready_batches_reached()
+        if (is_last_epoch and is_last_batch) or 0 <= trainer.max_steps <= trainer.global_step:
             self._leave()
         self._leave_if_stopping(trainer)
-        epoch_loop = trainer.fit_loop.epoch_loop
         is_due = trainer._logger_connector.should_update_logs and not epoch_loop._should_accumulate()
         if is_due or not self._is_open:
             for logger in trainer.loggers:
@@ -115,6 +164,7 @@ class SwarmCallback(BaseCallback, Callback):  # type: ignore[misc]
             self._leave()
 
     def on_train_end(self, trainer: Any, pl_module: Any) -> None:
+        vars(trainer.fit_loop.epoch_loop).pop("advance", None)
         if not self._is_finished:
             self._leave()
 
@@ -137,6 +187,20 @@ def _check_supported(strategy: Any) -> None:
         )
     if any("XLA" in kind for kind in kinds):
         raise xla_error()
+
+
+def _obstacle(trainer: Any) -> str:
+    """Return why the trainer's epochs cannot be divided, or nothing."""
+    if trainer.max_steps >= 0:
+        return IN_STEPS
+    if not trainer.lightning_module.automatic_optimization:
+        return "the module optimizes manually"
+    if "DataLoaderIter" in type(trainer.fit_loop._data_fetcher).__name__:
+        return "the module fetches its own batches"
+    is_changing = trainer.reload_dataloaders_every_n_epochs or any(
+        type(callback).__name__ == "GradientAccumulationScheduler" for callback in trainer.callbacks
+    )
+    return "the length of an epoch may change" if is_changing else ""
 
 
 def _counts_per_step(trainer: Any) -> int:

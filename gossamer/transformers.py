@@ -2,14 +2,17 @@
 
 import inspect
 import math
-from collections.abc import Callable
+import warnings
+from collections.abc import Callable, Iterator
 from functools import partial
+from itertools import islice
 from typing import Any
 
+from accelerate import skip_first_batches
 from packaging.specifiers import SpecifierSet
 from transformers import Trainer, TrainerCallback, __version__
 
-from gossamer.loop.callback import BaseCallback, deepspeed_error, unsupported, xla_error
+from gossamer.loop.callback import IN_STEPS, BaseCallback, deepspeed_error, unsupported, xla_error
 from gossamer.loop.errors import SwarmError, log
 
 __all__ = ["SwarmCallback"]
@@ -36,6 +39,10 @@ class SwarmCallback(BaseCallback, TrainerCallback):  # type: ignore[misc]
     With early stopping, the member waits after the evaluation that stops it. `load_best_model_at_end` may then load
     an earlier checkpoint, which affects only this member. If training raises an exception, the member leaves at once.
 
+    Members with the same data divide `num_train_epochs`, so that together they read the data that often. Each takes a
+    share of the steps that follows its speed, and `global_step` counts the steps of them all. With `max_steps`, every
+    member takes that many, as under DistributedDataParallel.
+
     The trainer's loggers receive `swarm/merges`, `swarm/peers`, `swarm/bytes_sent` and `swarm/bytes_received`, and
     `gossamer status` and the dashboard show the trainer's loss and TRL's rewards.
 
@@ -43,10 +50,9 @@ class SwarmCallback(BaseCallback, TrainerCallback):  # type: ignore[misc]
 
     Args:
         where: An invite or a run id, to join a run. Or a name, to start a run or to resume it.
-        reseed: Whether to give this member its own random seeds and its own order of the training data, so that
-            members with the same script and data train on different batches. Data that is not shuffled is read from
-            another starting point. A member that starts a run alone is never reseeded, and an `IterableDataset` keeps
-            its order.
+        reseed: Whether to make members with the same script and data train on different batches. They get their own
+            random seeds, and either divide the epochs or get their own order of the data. A member that starts a run
+            alone keeps its seeds, and an `IterableDataset` keeps its order. If false, the epochs are never divided.
         exit_wait_s: How long to wait for the other members after the last step, in seconds.
         **options: Keyword arguments of `gossamer.Swarm`, such as `home`, `private` and `wait_for`.
 
@@ -59,7 +65,11 @@ class SwarmCallback(BaseCallback, TrainerCallback):  # type: ignore[misc]
     """
 
     _trainer: Any = None
-    _skipped_epochs = 0.0
+    _steps_per_epoch: float = math.inf
+    _first_step: int | None = None
+    """The swarm's step on entry, if the trainer had to skip to it."""
+    _epoch_arguments: dict[str, Any]
+    _step_loss: Any = 0.0
     _unwrapped: dict[str, Any]
 
     def on_train_begin(self, args: Any, state: Any, control: Any, **objects: Any) -> None:
@@ -67,6 +77,12 @@ class SwarmCallback(BaseCallback, TrainerCallback):  # type: ignore[misc]
         _check_supported(trainer)
         self._unwrap()
         scheduler = None if type(scheduler).__name__ == "GreedyLR" else scheduler  # It follows a metric.
+        loader = objects["train_dataloader"]
+        self._steps_per_epoch = _steps_per_epoch(loader, args)
+        obstacle = IN_STEPS if args.max_steps > 0 else ""
+        self._plan_division(
+            [loader], state.max_steps, self._steps_per_epoch, block=_linked_steps(args), obstacle=obstacle
+        )
         swarm = self._join(
             objects["model"],
             objects["optimizer"],
@@ -75,31 +91,33 @@ class SwarmCallback(BaseCallback, TrainerCallback):  # type: ignore[misc]
             tokenizer=trainer.processing_class,
         )
         self._wrap(trainer)
-        loader = objects["train_dataloader"]
         skipped = max(0, min(swarm.step, state.max_steps) - state.global_step)
-        self._skip(skipped, loader)
+        self._count_without_training(skipped)
+        self._first_step, self._step_loss = state.global_step if skipped else None, 0.0
         self._vary_data(swarm, [loader], has_skipped=skipped > 0)
         if state.global_step >= state.max_steps:
             control.should_training_stop = True
             self._leave()
 
-    def _skip(self, steps: int, loader: Any) -> None:
+    def _count_without_training(self, steps: int) -> None:
         trainer = self._trainer
         trainer.state.global_step += steps
         # The trainer divides its summed loss by the steps since these two.
-        trainer._initial_global_step = trainer._globalstep_last_logged = trainer.state.global_step
-        try:
-            steps_per_epoch = math.ceil(len(loader) / trainer.args.gradient_accumulation_steps)
-        except TypeError:
-            steps_per_epoch = trainer.state.max_steps
-        self._skipped_epochs = steps / max(1, steps_per_epoch)
+        trainer._initial_global_step += steps
+        trainer._globalstep_last_logged += steps
+
+    def on_optimizer_step(self, args: Any, state: Any, control: Any, **objects: Any) -> None:
+        assert self.swarm is not None
+        self.swarm.log(loss=self._step_loss)
+        self._step_loss = 0.0
 
     def on_step_end(self, args: Any, state: Any, control: Any, **objects: Any) -> None:
-        state.epoch += self._skipped_epochs
+        if math.isfinite(self._steps_per_epoch) and (self._first_step or self._division):
+            state.epoch = state.global_step / self._steps_per_epoch
         self._leave_if_stopping(control)
 
     def on_log(self, args: Any, state: Any, control: Any, logs: dict[str, Any], **objects: Any) -> None:
-        if self.swarm is not None and self._is_open:
+        if self.swarm is not None:
             self.swarm.log(**{name: logs[name] for name in SHOWN if isinstance(logs.get(name), float)})
 
     def on_evaluate(self, args: Any, state: Any, control: Any, **objects: Any) -> None:
@@ -124,12 +142,13 @@ class SwarmCallback(BaseCallback, TrainerCallback):  # type: ignore[misc]
             )
 
     # Callbacks receive neither exceptions nor the loss of each step, and see the logs only after the loggers have.
-    # So some of the trainer's methods are wrapped while it trains. Only _run_epoch is private: no public method that
+    # So some of the trainer's methods are wrapped while it trains. _run_epoch is private, but no public method that
     # starts after on_train_begin encloses a whole step.
 
     def _wrap(self, trainer: Any) -> None:
         wrappers: dict[str, Callable[..., Any]] = {
             "_run_epoch": self._run_epoch,
+            "get_batch_samples": self._get_batch_samples,
             "evaluate": self._leave_on_error,
             "training_step": self._training_step,
             "log": self._log,
@@ -149,9 +168,47 @@ class SwarmCallback(BaseCallback, TrainerCallback):  # type: ignore[misc]
             else:
                 setattr(trainer, name, method)
 
-    def _run_epoch(self, method: Callable[..., Any], *args: Any, **kwargs: Any) -> None:
-        if self._is_open:  # The trainer would take one step even if none is left.
-            self._leave_on_error(method, *args, **kwargs)
+    def _run_epoch(self, method: Callable[..., Any], **arguments: Any) -> None:
+        """Run the part of the epoch that lies ahead of the swarm's step."""
+        if not self._is_open:  # The trainer would take one step even if none is left.
+            return
+        epoch, loader, trainer = arguments["epoch"], arguments["train_dataloader"], self._trainer
+        is_sized = math.isfinite(self._steps_per_epoch)
+        done = int(trainer.state.global_step - epoch * self._steps_per_epoch) if is_sized else 0
+        if self._first_step and done >= self._steps_per_epoch:
+            return
+        self._share_order([loader], epoch, is_under_way=done > 0)
+        if self._first_step and is_sized:
+            arguments["resume_from_checkpoint"] = None
+            if done > 0:
+                loader.set_epoch(epoch)
+                batches = done * trainer.args.gradient_accumulation_steps
+                arguments["train_dataloader"] = skip_first_batches(loader, batches)
+                arguments["steps_in_epoch"] -= batches
+                arguments["num_update_steps_per_epoch"] -= done
+        self._epoch_arguments = arguments
+        self._leave_on_error(method, **arguments)
+
+    def _get_batch_samples(
+        self, method: Callable[..., Any], batches: Iterator[Any], count: int, device: Any
+    ) -> Any:
+        """Return no batches for a step that another member takes, and do everything else that follows a step."""
+        trainer = self._trainer
+        if self._is_own(trainer.state.global_step):
+            return method(batches, count, device)
+        for _ in islice(batches, count):
+            pass
+        assert self.swarm is not None
+        self.swarm._pass_step()
+        if not _follows_metric(trainer.lr_scheduler):
+            with warnings.catch_warnings():
+                warnings.simplefilter("ignore")  # It warns if the optimizer has not stepped yet.
+                trainer.lr_scheduler.step()
+        self._count_without_training(1)
+        trainer.control = trainer.callback_handler.on_step_end(trainer.args, trainer.state, trainer.control)
+        names = ("model", "trial", "epoch", "ignore_keys_for_eval", "start_time")
+        trainer._maybe_log_save_evaluate(trainer._tr_loss, None, *map(self._epoch_arguments.get, names))
+        return [], None
 
     def _leave_on_error(self, method: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
         try:
@@ -163,8 +220,9 @@ class SwarmCallback(BaseCallback, TrainerCallback):  # type: ignore[misc]
 
     def _training_step(self, method: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
         loss = method(*args, **kwargs)
-        assert self.swarm is not None
-        self.swarm.log(loss=loss * self._trainer.current_gradient_accumulation_steps)
+        self._step_loss = (
+            self._step_loss + loss.detach()
+        )  # The trainer has divided it among the step's batches.
         return loss
 
     def _log(self, method: Callable[..., Any], logs: dict[str, float], *args: Any, **kwargs: Any) -> None:
@@ -173,6 +231,23 @@ class SwarmCallback(BaseCallback, TrainerCallback):  # type: ignore[misc]
         if logs.keys() & {"loss", "train_runtime"}:
             logs.update(self._stats())
         method(logs, *args, **kwargs)
+
+
+def _follows_metric(scheduler: Any) -> bool:
+    return any(kind.__name__ in ("GreedyLR", "ReduceLROnPlateau") for kind in type(scheduler).__mro__)
+
+
+def _steps_per_epoch(loader: Any, args: Any) -> float:
+    try:
+        return max(1, math.ceil(len(loader) / int(args.gradient_accumulation_steps)))
+    except TypeError:
+        return math.inf
+
+
+def _linked_steps(args: Any) -> int:
+    """Return how many consecutive steps belong together, because TRL's online trainers reuse their rollouts."""
+    batches = (getattr(args, "steps_per_generation", None) or 1) * getattr(args, "num_iterations", 1)
+    return math.lcm(batches, args.gradient_accumulation_steps) // int(args.gradient_accumulation_steps)
 
 
 def _calling_trainer() -> Any:

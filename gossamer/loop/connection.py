@@ -14,6 +14,7 @@ from msgspec import UNSET
 from torch import Tensor
 
 from gossamer.common.errors import GossamerError
+from gossamer.loop.division import longest_stride
 from gossamer.loop.errors import describe, log
 from gossamer.loop.launcher import NodeLauncher
 from gossamer.loop.logged import LoggedValues
@@ -76,6 +77,10 @@ class NodeConnection:
         self._pacing = pacing
         self.length = 0
         """The program's steps in all, to send to the other members, or 0."""
+        self.data = b""
+        """The digest by which it finds the members that divide its epochs, or nothing."""
+        self.passed = 0
+        """The steps that it has left to them since its last own step."""
         self.has_had_company = False
         self.peer = ""
         self.news = protocol.News()
@@ -89,7 +94,7 @@ class NodeConnection:
         self._is_urgent = self._is_leaving = False
         self._pauses_s: deque[float] = deque([0.0], maxlen=TIMED_STEPS)
         self._stepped_s = self._heard_s = self._quiet_until_s = 0.0
-        self._unreported = 0
+        self._unreported = self._unreported_own = 0
         self._problems: set[str] = set()
 
     # --- joining ------------------------------------------------------------------------------------------------------
@@ -106,6 +111,7 @@ class NodeConnection:
             step=step,
             based_on=self._based_on.hex(),
             steps=self.length or UNSET,
+            data=self.data.hex(),
         )
         for attempts_left in reversed(range(RESTARTS_MAX)):
             try:
@@ -130,7 +136,8 @@ class NodeConnection:
                 fix="stop the node, so that the program starts its own: gossamer stop",
             ) from error
         _channels.add(channel)
-        self.peer, self._heard_s, self._unreported = answer["peer"], time.perf_counter(), 0
+        self.peer, self._heard_s = answer["peer"], time.perf_counter()
+        self._unreported = self._unreported_own = 0
         self._endpoint = Endpoint(channel, on_command=self._on_command, progress=self._progress)
         self._endpoint.limit = OPEN_ENDED.steps
         self._endpoint.start()
@@ -170,12 +177,13 @@ class NodeConnection:
         if self.is_alone:
             return
         endpoint = self._endpoint
-        self._logged.collect()
         with endpoint.changed:
             self._times.add((time.perf_counter() - self._stepped_s) / steps)
-            endpoint.step += steps
+            passed, self.passed = self.passed, 0
+            endpoint.step += steps + passed
             endpoint.tokens += steps
-            self._unreported += steps
+            self._unreported += steps + passed
+            self._unreported_own += steps
             self._is_urgent |= self._times.has_rested and self._has_long_rests()
             if self._is_urgent or endpoint.is_report_due():
                 endpoint.report()
@@ -187,7 +195,8 @@ class NodeConnection:
             self._wait_for_members(awaited, self._pacing.burst_wait_s(bursts))
         self._wait_for_members(partial(self._pacing.resting_with_more_steps, endpoint.step), BURST_WAIT_S_MAX)
         self._wait_for_seat()
-        self._pacing.check_overrun(endpoint.step, self.news.positions)
+        news = self.news
+        self._pacing.check_overrun(endpoint.step, [e for e in news.positions if e.peer not in news.holders])
         self._pauses_s.append(self._pause() if self.news.stepping else 0.0)
         if endpoint.is_closed:
             self._recover()
@@ -207,8 +216,9 @@ class NodeConnection:
     def _pause(self) -> float:
         """Wait for slower members while serving the node, and return for how long."""
         endpoint, now_s = self._endpoint, time.perf_counter()
+        step = endpoint.step - round(longest_stride([*self.news.holders.values()]))
         pause_s = self._pacing.pause_s(
-            endpoint.step, self._times.step_s, self.news.stepping, now_s - self._heard_s, self._times.bursts
+            step, self._times.step_s, self.news.stepping, now_s - self._heard_s, self._times.bursts
         )
         while not endpoint.is_closed and (left_s := now_s + pause_s - time.perf_counter()) > 0:
             if self._wait(lambda: False, left_s):
@@ -252,15 +262,15 @@ class NodeConnection:
     def _progress(self) -> protocol.Progress:
         if self._times.count < 2:
             return protocol.Progress(self._endpoint.step)
-        steps, self._unreported, logged = self._unreported, 0, self._logged.take()
+        steps, own, self._unreported, self._unreported_own = self._unreported, self._unreported_own, 0, 0
         is_urgent, self._is_urgent = self._is_urgent, False
         return protocol.Progress(
             self._endpoint.step,
             steps=steps,
-            tokens=steps,
-            seconds=steps * (self._times.step_s + statistics.fmean(self._pauses_s.copy())),
-            loss=logged.pop("loss", None),
-            logged=logged,
+            tokens=own,
+            seconds=own * (self._times.step_s + statistics.fmean(self._pauses_s.copy())),
+            loss=self._logged.take_loss(),
+            own_step_s=self._times.step_s,
             fingerprint=self._weights.fingerprint,
             is_urgent=is_urgent,
         )
@@ -311,8 +321,7 @@ class NodeConnection:
         """Hand the weights to the node, which merges them, and leave at once."""
         self._is_leaving = True
         if not self.is_alone and hasattr(self, "_endpoint"):
-            endpoint = self._endpoint
-            endpoint.send(protocol.Leave(endpoint.step, endpoint.tokens, interrupted=True))
+            self._send(partial(protocol.Leave, interrupted=True))
             with contextlib.suppress(GossamerError), contextlib.closing(self):
                 self._serve_until_resumed(INTERRUPTED_S)
 
@@ -323,12 +332,26 @@ class NodeConnection:
 
     def _request(self, event: Callable[[int, int], protocol.Event]) -> protocol.Resume | None:
         while not self.is_alone:
-            self._endpoint.send(event(self._endpoint.step, self._endpoint.tokens))
+            self._send(event)
             try:
                 return self._serve_until_resumed()
             except NodeGone:
                 self._recover()
         return None
+
+    def _send(self, event: Callable[[int, int], protocol.Event]) -> None:
+        endpoint = self._endpoint
+        self._logged.read_devices()
+        self._pass_on_logged()
+        with endpoint.changed:
+            endpoint.step, self.passed = endpoint.step + self.passed, 0
+        endpoint.send(event(endpoint.step, endpoint.tokens))
+
+    def _pass_on_logged(self) -> None:
+        self._logged.write()
+        with self._endpoint.changed:
+            if values := self._logged.take_latest():
+                self._endpoint.send(protocol.Logged(values))
 
     def _serve_until_resumed(self, timeout_s: float = float("inf")) -> protocol.Resume:
         endpoint, now_s = self._endpoint, time.perf_counter()
@@ -385,6 +408,7 @@ class NodeConnection:
         elif job is not None and isinstance(news := job.command, protocol.News):
             self.news, self._heard_s = news, time.perf_counter()
             self._report_last_steps()
+            self._pass_on_logged()
             self.has_had_company |= bool(news.peers)
             self._based_on = news.based_on or self._based_on
             problems = news.problems if self._heard_s > self._quiet_until_s else []

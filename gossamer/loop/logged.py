@@ -1,28 +1,36 @@
-"""Averages the values that a program logs, without making a GPU wait for the CPU at every step."""
+"""Records the values that a program logs, without making a GPU wait for the CPU at every step."""
 
 import re
 import threading
 import time
+from pathlib import Path
 
 from torch import Tensor
 
+from gossamer.loop.errors import log
+from gossamer.node.daemon.monitoring.tensorboard import EventFile, Scalar
+
 NAMES_MAX = 32
 NAME = re.compile(r"[\w./ -]{1,64}")
-DEVICE_READ_S = 0.5
-"""Values on a GPU are read at most this often."""
+COLLECT_S = 0.5
+"""The training thread reads values on a GPU, and writes the file, at most this often."""
 
 
 class LoggedValues:
-    """``add`` and ``collect`` run on the training thread, and ``take`` on any thread."""
+    """``write`` and the methods that take values run on any thread, and the others on the training thread."""
 
-    def __init__(self) -> None:
+    def __init__(self, run_folder: Path) -> None:
+        self._file = EventFile.of_run(run_folder)
         self._names: set[str] = set()
-        self._sums: dict[str, tuple[float, int]] = {}
-        self._lock = threading.Lock()
-        self._device_sums: dict[str, tuple[Tensor | float, int]] = {}
-        self._read_s = 0.0
+        self._lock = threading.RLock()
+        self._on_devices: list[tuple[str, int, Tensor]] = []
+        self._unwritten: list[Scalar] = []
+        self._latest: dict[str, float] = {}
+        self._loss_sum, self._losses = 0.0, 0
+        self._collected_s = 0.0
+        self._is_closed = self._has_failed = False
 
-    def add(self, name: str, value: float | Tensor) -> None:
+    def add(self, name: str, step: int, value: float | Tensor) -> None:
         """Raises ValueError for a bad name or too many, and TypeError unless ``value`` is one number."""
         if name not in self._names:
             if not NAME.fullmatch(name) or len(self._names) == NAMES_MAX:
@@ -33,26 +41,55 @@ class LoggedValues:
         if isinstance(value, Tensor) and value.numel() != 1:
             raise TypeError(f"cannot log {name}: it has {value.numel()} elements instead of one")
         if isinstance(value, Tensor) and not value.is_cpu:
-            total, count = self._device_sums.get(name, (0.0, 0))
-            self._device_sums[name] = total + value.detach().float(), count + 1
+            self._on_devices.append((name, step, value.detach().clone()))
         else:
-            self._add_sum(name, float(value.detach() if isinstance(value, Tensor) else value), 1)
+            self._record(name, step, float(value.detach() if isinstance(value, Tensor) else value))
+        self.collect()
 
-    def _add_sum(self, name: str, total: float, count: int) -> None:
+    def _record(self, name: str, step: int, value: float) -> None:
         with self._lock:
-            earlier_total, earlier_count = self._sums.get(name, (0.0, 0))
-            self._sums[name] = earlier_total + total, earlier_count + count
+            self._unwritten.append(Scalar(f"logged/{name}", step, value))
+            if name == "loss":
+                self._loss_sum, self._losses = self._loss_sum + value, self._losses + 1
+            else:
+                self._latest[name] = value
 
     def collect(self) -> None:
-        """Make the values that are on a GPU available to ``take``, unless that was done a moment ago."""
-        if self._device_sums and time.perf_counter() >= self._read_s + DEVICE_READ_S:
-            self._read_s = time.perf_counter()
-            sums, self._device_sums = self._device_sums, {}
-            for name, (total, count) in sums.items():
-                self._add_sum(name, float(total), count)
+        """Read and write all values, unless that was done a moment ago."""
+        if self._is_closed or time.perf_counter() >= self._collected_s + COLLECT_S:
+            self._collected_s = time.perf_counter()
+            self.read_devices()
+            self.write()
 
-    def take(self) -> dict[str, float]:
-        """Return the means since the last call."""
+    def read_devices(self) -> None:
+        values, self._on_devices = self._on_devices, []
+        for name, step, value in values:
+            self._record(name, step, float(value))
+
+    def write(self) -> None:
         with self._lock:
-            sums, self._sums = self._sums, {}
-        return {name: total / count for name, (total, count) in sums.items()}
+            scalars, self._unwritten = self._unwritten, []
+            try:
+                self._file.append(scalars, time.time())  # noqa: TID251 - the file has wall-clock times
+            except OSError as error:
+                if not self._has_failed:
+                    log.warning("cannot write the TensorBoard file: %s; training continues", error)
+                self._has_failed = True
+
+    def close(self) -> None:
+        """Write all values, and any later one at once."""
+        self._is_closed = True
+        self.collect()
+
+    def take_loss(self) -> float | None:
+        """Return the mean since the last call."""
+        with self._lock:
+            mean = self._loss_sum / self._losses if self._losses else None
+            self._loss_sum, self._losses = 0.0, 0
+        return mean
+
+    def take_latest(self) -> dict[str, float]:
+        """Return the latest of each other value that was logged since the last call."""
+        with self._lock:
+            latest, self._latest = self._latest, {}
+        return latest

@@ -7,6 +7,7 @@ from collections.abc import Callable, Sequence
 from functools import partial
 
 import msgspec
+from blake3 import blake3
 from msgspec.structs import replace
 from torch.optim import Optimizer
 
@@ -31,7 +32,7 @@ from gossamer.node.runs.program_state import ProgramPosition, read_state
 from gossamer.node.trainer.protocol import Failure, News
 from gossamer.training.spec.defaults import custom_run
 from gossamer.training.spec.models import CustomSpec
-from gossamer.training.spec.run_spec import SPEC_BYTES_MAX, RunSpec, check_custom
+from gossamer.training.spec.run_spec import SPEC_BYTES_MAX, RunSpec, check_custom, first_run_id, run_id
 from gossamer.training.spec.tensor_table import pack_table, unpack_table
 
 CHECK_MODEL_S = 1.0
@@ -61,6 +62,7 @@ class Member:
     _guarded: GuardedWeights
     _connection: NodeConnection
     _unmerged: UnmergedTensors
+    logged: LoggedValues
 
     def __init__(
         self, launcher: NodeLauncher, weights: ModelWeights, ranks: Ranks, schedulers: Schedulers
@@ -69,10 +71,10 @@ class Member:
         self._weights = weights
         self._schedulers = schedulers
         self.ranks = ranks
-        self.logged = LoggedValues()
         self.state = self._sent = SharedState()
         self.steps = 0
         """The steps since the entry."""
+        self._passed = 0
         self.run_name = ""
         self._optimizer_since = 0
         self._is_joined = False
@@ -81,7 +83,7 @@ class Member:
 
     @property
     def step(self) -> int:
-        return self.state.first_step + self.steps
+        return self.state.first_step + self.steps + self._passed
 
     @property
     def is_disconnected(self) -> bool:
@@ -95,6 +97,7 @@ class Member:
         pacing: Pacing,
         merge_every: int,
         compared: Sequence[str],
+        data: bytes,
         on_attached: Callable[[], None],
     ) -> None:
         weights, launcher = self._weights, self._launcher
@@ -120,8 +123,10 @@ class Member:
         self.run_name = spec.name
         weights.follow(unpack_table(check_custom(spec).tensors), "of rank 0")
         self._guarded = GuardedWeights(weights, optimizers, self._is_harmless)
+        self.logged = LoggedValues(launcher.home.run_folder(first_run_id(spec)))
         self._connection = NodeConnection(launcher, self._guarded, self.logged, pacing)
         self._connection.length = self._schedulers.length
+        self._connection.data = data and blake3(data, key=run_id(spec)).digest()
 
         def attach() -> tuple[ProgramPosition, list[str]]:
             sums = weights.sums()
@@ -196,8 +201,15 @@ class Member:
             self._together(partial(self._lead_after_step, steps))
             self._schedulers.check_next_step()
 
+    def pass_step(self) -> None:
+        """Count a step that another member takes. Call this before the schedulers step."""
+        self._schedulers.observe(self.step)
+        self._passed += 1
+        self._connection.passed += 1
+
     def _lead_after_step(self, steps: int) -> None:
         now_s, connection = time.perf_counter(), self._connection
+        self.logged.collect()
         self._restoring(partial(connection.after_step, steps))
         if is_due := now_s > self._checked_s + CHECK_MODEL_S:
             self._checked_s = now_s
@@ -263,7 +275,7 @@ class Member:
         """Leave without the other ranks, which may have died or be elsewhere in the program."""
         self.ranks.disband()
         if self.ranks.is_leader and hasattr(self, "_connection"):
-            with contextlib.closing(self._connection):
+            with contextlib.closing(self._connection), contextlib.closing(self.logged):
                 self._save_progress()
                 if not self._weights.is_sharded:
                     self._connection.keep_lonely_steps(self._back_up)

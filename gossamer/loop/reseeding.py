@@ -1,7 +1,6 @@
 """Gives a member its own order of the data, in a program that has built its data loaders before it joins.
 
-Each member still sees all of its data in an epoch, because members need not have the same data, and because a trainer
-has already derived its schedule from the length of an epoch.
+Members that divide their epochs (``division``) need the opposite: one order for all of them.
 """
 
 import random
@@ -10,7 +9,7 @@ from typing import Any
 
 import numpy as np
 import torch
-from torch.utils.data import BatchSampler, IterableDataset, Sampler, SequentialSampler
+from torch.utils.data import BatchSampler, IterableDataset, RandomSampler, Sampler, SequentialSampler
 
 from gossamer.loop.errors import log
 
@@ -26,12 +25,26 @@ def reseed(loaders: Iterable[Any], seed: int) -> None:
     np.random.seed((int(np.random.randint(1 << 31)) + seed) % SEEDS)
     torch.manual_seed((torch.initial_seed() + seed) % SEEDS)
     for loader in loaders:
-        parts = _parts(loader)
+        parts = parts_of(loader)
         for part in parts:
             _reseed_part(part, seed)
         is_stream = isinstance(getattr(loader, "dataset", None), IterableDataset)
         if is_stream or len(parts) == 1 or isinstance(getattr(loader, "batch_sampler", None), list):
             _warn_of_fixed_order("has no sampler")
+
+
+def keep_order(loaders: Iterable[Any]) -> None:
+    """Detach the order of the next epoch from the global generator, so that ``reseed`` does not change it."""
+    for part in (part for loader in loaders for part in parts_of(loader)):
+        if type(part) is RandomSampler and part.generator is None:
+            part.generator = torch.Generator().manual_seed(int(torch.empty((), dtype=torch.int64).random_()))
+
+
+def set_order(loaders: Iterable[Any], seed: int) -> None:
+    """Make the order of the next epoch depend on ``seed`` alone, if it comes from a generator."""
+    for sampler in (part for loader in loaders for part in parts_of(loader)[1:]):
+        if hasattr(sampler, "generator"):
+            sampler.generator = (sampler.generator or torch.Generator()).manual_seed(seed)
 
 
 def _warn_of_fixed_order(cause: str) -> None:
@@ -42,7 +55,7 @@ def _warn_of_fixed_order(cause: str) -> None:
     )
 
 
-def _parts(loader: Any) -> list[Any]:
+def parts_of(loader: Any) -> list[Any]:
     """Return ``loader`` and its samplers, which may be nested."""
     parts = [loader]
     for part in parts:

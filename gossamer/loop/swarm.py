@@ -26,6 +26,7 @@ from gossamer.loop.schedulers import Schedulers
 from gossamer.loop.signals import Termination
 from gossamer.loop.steps import StepWatcher, check_optimizers, parameters_of, unwrap_optimizer
 from gossamer.loop.weights import ModelWeights
+from gossamer.node.trainer.protocol import DataHolder
 from gossamer.training.spec.run_spec import OPEN_ENDED
 
 INVITE_S, INVITE_POLL_S = 30.0, 0.5
@@ -139,6 +140,8 @@ class Swarm:
         self._watcher: StepWatcher | None = None
         self._termination: Termination | None = None
         self._pid = os.getpid()
+        self._data = b""
+        """The callbacks set this digest, and use ``_holders`` and ``_pass_step``, to divide their epochs."""
 
     def __repr__(self) -> str:
         if (member := self._joined) is None:
@@ -183,6 +186,7 @@ class Swarm:
                     Pacing(self._slowdown_max),
                     self._merge_every,
                     compared,
+                    self._data,
                     self._announce_wait,
                 )
             except BaseException:
@@ -209,7 +213,7 @@ class Swarm:
             )
         if self._launcher.is_named and self.step:
             log.info("resuming this home's run of that name, with its weights. To start over, use a new name")
-        elif self.step:
+        elif self.step and not self._data:
             log.info(
                 "the run is under way, so a loop that counts from 0 instead of swarm.step outlasts the others"
             )
@@ -271,6 +275,12 @@ class Swarm:
         except GossamerError:
             with as_swarm_error(self._launcher.adapt_commands):
                 raise
+
+    def _holders(self) -> list[DataHolder]:
+        return [*self._member.state.news.holders.values()]
+
+    def _pass_step(self) -> None:
+        self._member.pass_step()
 
     @property
     def _member(self) -> Member:
@@ -336,13 +346,14 @@ class Swarm:
             self._member.merge()
 
     def log(self, **values: float | Tensor) -> None:
-        """Show numbers in `gossamer status`, the dashboard and the node's metrics, as in `swarm.log(loss=loss)`.
+        """Record numbers at the current step, as in `swarm.log(loss=loss)`.
 
-        Other members see `loss`, and nothing else. Values are averaged, and a tensor does not make its GPU wait.
+        TensorBoard gets every value, even after the block. `gossamer status`, the dashboard and Prometheus show the
+        latest. Other members see a running mean of `loss`, and nothing else. A tensor does not make its GPU wait.
         """
         if self._member.ranks.is_leader:
             for name, value in values.items():
-                self._member.logged.add(name, value)
+                self._member.logged.add(name, self.step, value)
 
     def sampler(self, dataset: Sized) -> Sampler[int]:
         """Return a shuffling sampler for `DataLoader(dataset, sampler=...)` that yields this member's part.

@@ -83,6 +83,15 @@ class DataClaim(GossipMessage, frozen=True):
     """For each stripe of the data, the number of sequences that its holders are known to have read from it."""
 
 
+class ProgramData(GossipMessage, frozen=True):
+    """What a member reports about its program's data, so that members with the same data can divide its epochs."""
+
+    digest: Hash
+    """A hash of the data and the program's length, keyed with the run id."""
+    steps_per_s: Annotated[float, Meta(ge=0, le=1e9)]
+    """The speed to which its share of the steps is proportional; 0 until it is measured."""
+
+
 class RollbackVote(GossipMessage, frozen=True):
     """The merge at ``height`` with its ``results``, as a node stores it. Heartbeats count only a DigestVote."""
 
@@ -164,6 +173,8 @@ class Heartbeat(GossipMessage, frozen=True, kw_only=True):
     """The time until the end that the member asks for."""
     fingerprint: Hash | UnsetType = UNSET
     """Similar for programs that train on the same batches. Present only in a custom run."""
+    program_data: ProgramData | UnsetType = UNSET
+    """Present only in a custom run."""
     epsilon: Annotated[float, Meta(ge=0, le=1e6)] | UnsetType = UNSET
     """The privacy budget that the member's records have spent. Present only in a run with ``[privacy]``."""
 

@@ -13,7 +13,7 @@ from gossamer.common.errors import GossamerError
 from gossamer.node.base.base_source import DRAWN_FOLDER
 from gossamer.node.changes.deciding import Proposal, change_plan, undo_change
 from gossamer.node.changes.undoing import plan_undoing
-from gossamer.node.daemon.monitoring.recorder import TENSORBOARD_FOLDER
+from gossamer.node.daemon.monitoring.tensorboard import TENSORBOARD_FOLDER
 from gossamer.node.duties.supervision import AWAITS_UNDO
 from gossamer.node.history.run_history import RunHistory
 from gossamer.node.home.folder import Home

@@ -17,7 +17,7 @@ from gossamer.node.status import NodeStatus
 from gossamer.node.trainer.channel import Channel, ChannelListener
 from gossamer.node.trainer.link import TrainerLink
 from gossamer.node.trainer.program import Program, Programs
-from gossamer.node.trainer.protocol import VERSION, Event, Leave, News, WantMerge
+from gossamer.node.trainer.protocol import VERSION, Event, Leave, Logged, News, WantMerge
 from gossamer.training.spec.run_spec import RunSpec, check_custom, run_id
 
 CONNECT_S = 10.0
@@ -102,6 +102,8 @@ class ProgramGateway:
             elif isinstance(event, Leave) and event.interrupted:
                 program.interruption = event
                 program.until_interrupted.cancel()
+            elif isinstance(event, Logged):
+                self._sessions.note_logged(event.values)
             elif isinstance(event, WantMerge | Leave):
                 with contextlib.suppress(trio.WouldBlock):  # A program waits for each request.
                     requests_in.send_nowait(event)
@@ -117,6 +119,7 @@ class ProgramGateway:
             may_found=request.may_found,
             step=request.step,
             length=request.steps or 0,
+            data=bytes.fromhex(request.data),
             based_on=bytes.fromhex(request.based_on),
             news=self._news,
         )
@@ -141,5 +144,6 @@ class ProgramGateway:
             waiting=progress_text(status) if is_slow_wait else program.waiting if program else "",
             stepping=self._sessions.stepping_members(),
             positions=self._sessions.positions(),
+            holders=self._sessions.holders(),
             lacks_seat=self._sessions.lacks_seat,
         )

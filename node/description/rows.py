@@ -272,6 +272,8 @@ def _training_text(status: NodeStatus) -> str:
         measured = "no loss yet (report it with swarm.log(loss=...))"
     elif status.privacy:
         measured, advice = "no loss is measured", "    to see it: gossamer eval"
+    if status.learning_rate is not None and status.gradient_norm is not None:
+        advice += f"  learning rate {status.learning_rate:.3g}  gradient norm {status.gradient_norm:.3g}"
     return f"{measured}  {speed_text(status)}  {one_line(device_text(status))}  {size}{advice}"
 
 

@@ -64,7 +64,7 @@ def is_allowed_in(spec: RunSpec, body: GossipMessage) -> bool:
         and (body.stop_or_idle is UNSET or spec.train.patience is not UNSET or spec.is_custom)
         and (body.votes is UNSET or (spec.merge.robust is True and _is_bounded(body.votes)))
         and (body.finish_in_s is UNSET or spec.has_deadlines)
-        and (body.fingerprint is UNSET or spec.is_custom)
+        and (body.fingerprint is body.program_data is UNSET or spec.is_custom)
         and (body.epsilon is UNSET or spec.privacy is not UNSET)
         and (body.loss >= 0 or spec.is_custom)
     )

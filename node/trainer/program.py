@@ -7,7 +7,7 @@ from typing import Protocol
 import trio
 
 from gossamer.node.trainer.link import TrainerLink
-from gossamer.node.trainer.protocol import Leave, MemberPosition, MemberStep, News, WantMerge
+from gossamer.node.trainer.protocol import DataHolder, Leave, MemberPosition, MemberStep, News, WantMerge
 
 
 @dataclass(eq=False, kw_only=True)
@@ -20,6 +20,7 @@ class Program:
     may_found: bool
     step: int
     length: int
+    data: bytes
     based_on: bytes
     news: Callable[[], News]
     continues: bool | None = None
@@ -47,3 +48,5 @@ class Programs(Protocol):
     def training_members(self) -> list[str]: ...
     def stepping_members(self) -> list[MemberStep]: ...
     def positions(self) -> list[MemberPosition]: ...
+    def holders(self) -> dict[str, DataHolder]: ...
+    def note_logged(self, values: dict[str, float]) -> None: ...

@@ -26,6 +26,8 @@ from gossamer.training.spec.tensor_table import unpack_table
 
 STALLED_S, STALLED_STEPS = 2.0, 4
 """A program counts as stalled after both this time and this many usual steps without a step."""
+SPEED_CHANGE = 0.2
+"""A smaller change of its speed leaves a program's share of the data as it is."""
 
 
 class ProgramHandle(TrainerHandle):
@@ -33,19 +35,22 @@ class ProgramHandle(TrainerHandle):
         assert isinstance(spec.model, CustomSpec)
         super().__init__(spec, ParameterLayout.of_table(unpack_table(spec.model.tensors)), compute, folder)
         self.program_device = ""
-        self.step_s = 0.0
+        self.step_s = self._own_step_s = 0.0
         self.is_step_urgent = False
         """True if the other members should learn of the latest step at once."""
         self.length = 0
         """The steps that the latest program takes in all, or 0 if it has not said."""
         self.fingerprints: list[bytes] = []
         """Of the program's batches, the latest last. There is one for each doubling of its steps."""
+        self.data = b""
+        """The digest that it shares with the members that divide its epochs, or nothing."""
+        self.stated_steps_per_s = 0.0
         self.logged: dict[str, float] = {}
         """The latest values that the program has passed to ``Swarm.log``."""
 
     @property
     def stalled_after_s(self) -> float:
-        return max(STALLED_S, STALLED_STEPS * self.step_s)
+        return max(STALLED_S, STALLED_STEPS * max(self.step_s, self._own_step_s))
 
     def detach(self) -> None:
         """Take over the weights from the program, which is waiting. Raises WeightsUnavailable."""
@@ -61,7 +66,13 @@ class ProgramHandle(TrainerHandle):
         progress = super()._note_progress(call)
         self.step_s = progress.seconds / progress.steps if progress.steps else self.step_s
         self.is_step_urgent = progress.is_urgent
-        self.logged = self.logged | progress.logged
+        self._own_step_s = progress.own_step_s or self._own_step_s
+        if (
+            self.data
+            and progress.steps
+            and abs(self.stated_steps_per_s * self._own_step_s - 1) > SPEED_CHANGE
+        ):
+            self.stated_steps_per_s, self.is_step_urgent = 1 / self._own_step_s, True
         if progress.fingerprint and progress.fingerprint not in self.fingerprints:
             self.fingerprints = [*self.fingerprints, progress.fingerprint]
         return progress

@@ -21,7 +21,7 @@ from gossamer.training.inner.learner import UpdateReport
 from gossamer.training.layout import ParameterLayout
 from gossamer.training.privacy.spent import PrivacySpent
 
-VERSION = 1
+VERSION = 2
 """A program and a node may come from different installations. They must agree on this number."""
 OVERRUN_STEPS = 50
 """After this many steps without a member, the model may begin to forget its data."""
@@ -108,7 +108,8 @@ class Progress(msgspec.Struct, frozen=True):
     seconds: float = 0.0
     loss: float | None = None
     reading: ReadingState | None = None
-    logged: dict[str, float] = {}
+    own_step_s: float = 0.0
+    """How long a step of a program takes, without its pauses for other members."""
     fingerprint: bytes = b""
     """The latest fingerprint of a program's batches (``gossamer.loop.batches``)."""
     left_out: str = ""
@@ -283,6 +284,15 @@ class MemberPosition(msgspec.Struct, frozen=True):
     scale: float = 1.0
 
 
+class DataHolder(msgspec.Struct, frozen=True):
+    """A member whose program has the same data as this one."""
+
+    step: int
+    steps_per_s: float = 0.0
+    is_own: bool = False
+    is_idle: bool = False
+
+
 class News(Message, frozen=True):
     """What a program shows and decides by. It needs no reply."""
 
@@ -299,6 +309,8 @@ class News(Message, frozen=True):
     problems: list[str] = []
     stepping: list[MemberStep] = []
     positions: list[MemberPosition] = []
+    holders: dict[str, DataHolder] = {}
+    """The members that divide this program's epochs, including this one, sorted."""
     lacks_seat: bool = False
 
     @classmethod
@@ -400,6 +412,12 @@ class Crash(Message, frozen=True):
     failure: Failure
 
 
+class Logged(Message, frozen=True):
+    """The latest values that the program has passed to ``Swarm.log``."""
+
+    values: dict[str, float]
+
+
 class WantMerge(Message, frozen=True):
     """The program waits until its steps so far are merged."""
 
@@ -418,4 +436,4 @@ class Leave(Message, frozen=True):
     """If true, the program does not follow members that go on training for long."""
 
 
-Event = Log | Doing | Crash | WantMerge | Leave
+Event = Log | Doing | Crash | Logged | WantMerge | Leave

@@ -9,6 +9,7 @@ from gossamer.loop.schedulers import Schedulers
 from gossamer.loop.steps import StepWatcher, unwrap_optimizer
 from gossamer.loop.swarm import _listed
 from gossamer.node.runs.program_state import ProgramPosition
+from gossamer.node.trainer.protocol import DataHolder
 
 
 @pytest.fixture(autouse=True)
@@ -23,6 +24,9 @@ def swarm(monkeypatch):
 
     class FakeSwarm:
         first_step, peers, seed = 0, (), 1
+        others = ()
+        """The speeds of the other members with the same data. This one's is 1."""
+        place = 0
         final = None
         """The value that the last merge gives every parameter."""
 
@@ -37,6 +41,13 @@ def swarm(monkeypatch):
             self._watcher = StepWatcher(self._optimizers, lambda new: setattr(self, "step", self.step + new))
             Schedulers(self._schedulers, processes=1).advance(self.step, ProgramPosition())
             return self
+
+        def _holders(self):
+            others = [DataHolder(self.step, speed) for speed in self.others]
+            return [*others[: self.place], DataHolder(self.step, 1.0, is_own=True), *others[self.place :]]
+
+        def _pass_step(self):
+            self.step += 1
 
         def close(self, *, wait):
             self._watcher.close()

@@ -1,5 +1,7 @@
 """The callback in Lightning's trainer, with a fake swarm. tests/process/guides/test_examples.py uses a real one."""
 
+from collections import Counter
+
 import pytest
 import torch
 from lightning.pytorch import LightningModule, Trainer, seed_everything
@@ -111,6 +113,28 @@ def test_late_member_continues_at_the_swarms_step(swarm, fit, tmp_path, resumes,
     assert swarm.closes == [(plain.trainer.global_step, True)]
 
 
+@pytest.mark.parametrize(("accumulation", "first", "last"), [(1, 0, 15), (2, 0, 9), (1, 1, 15), (1, 6, 15)])
+def test_members_with_the_same_data_divide_the_epochs(swarm, fit, tmp_path, accumulation, first, last):
+    plain = fit(joins=False, accumulate_grad_batches=accumulation)
+    swarm.peers, swarm.others, swarm.first_step, swarm.final = ["other"], [1.0], first, FINAL
+    members = []
+    for swarm.place, swarm.seed in enumerate((1, 2)):
+        saver = ModelCheckpoint(tmp_path / str(swarm.place), "{step}", every_n_train_steps=3, save_top_k=-1)
+        members.append(member := fit(saver, accumulate_grad_batches=accumulation))
+        assert abs(len(member.rates) - (last - first) / 2) <= 1
+        assert list(member.validated) == [step for step in plain.validated if step > first]
+        assert (swarm.closes, member.validated[last]) == ([(last, True)], FINAL)
+        assert len([*(tmp_path / str(swarm.place)).iterdir()]) == last // 3 - first // 3
+    assert members[0].rates | members[1].rates == {
+        step: rate for step, rate in plain.rates.items() if step >= first
+    }
+    batches = members[0].batches + members[1].batches
+    read = Counter(index for batch in batches for index in batch)
+    assert (read.total(), max(read.values())) == (60 - 4 * first, 3 - first // 5)
+    if first == 1:  # The founder has begun alone.
+        assert all(batch in batches for batch in plain.batches[1:5])
+
+
 def test_late_member_with_manual_optimization_counts_every_optimizer(swarm, fit):
     class Manual(Module):
         def configure_optimizers(self):
@@ -158,7 +182,10 @@ def test_loggers_receive_the_swarms_figures(swarm, fit):
 
     module = fit(logger=Logger(), log_every_n_steps=4, accumulate_grad_batches=2)
     assert seen == dict.fromkeys([3, 7, 8], 2**40 + 1)
-    assert swarm.losses == pytest.approx(module.losses)
+    steps = [
+        module.losses[epoch : epoch + 5][start : start + 2] for epoch in (0, 5, 10) for start in (0, 2, 4)
+    ]
+    assert swarm.losses == pytest.approx([sum(losses) / 2 for losses in steps])
 
 
 def test_exception_leaves_the_swarm(swarm, fit):

@@ -10,6 +10,7 @@ from transformers import EarlyStoppingCallback, Trainer, TrainerCallback, Traini
 from transformers import trainer as trainer_module
 
 from gossamer import SwarmError
+from gossamer.loop.errors import log
 from gossamer.transformers import SwarmCallback
 
 EXAMPLES = [{"input_ids": torch.tensor([float(index)]), "labels": torch.ones(1)} for index in range(20)]
@@ -99,8 +100,44 @@ def test_late_member_continues_at_the_swarms_step(swarm, build, tmp_path, resume
     assert rates == {step: rate for step, rate in history(plain, "learning_rate").items() if step > 7}
     assert swarm.closes == [(last, True)]
     assert late.state.epoch == pytest.approx(3, abs=0.15)
-    batches = 1 if resumes else accumulation  # The checkpoint's epoch has one batch left.
-    assert history(late, "loss")[8] == pytest.approx(sum(swarm.losses[:batches]) / batches)
+    assert history(late, "loss")[8] == pytest.approx(swarm.losses[0])
+
+
+@pytest.mark.parametrize(("accumulation", "first", "last"), [(1, 0, 15), (2, 0, 9), (1, 6, 15)])
+def test_members_with_the_same_data_divide_the_epochs(swarm, build, tmp_path, accumulation, first, last):
+    settings = {"gradient_accumulation_steps": accumulation, "eval_strategy": "steps", "eval_steps": 2}
+    plain = trained(build([], **settings))
+    swarm.peers, swarm.others, swarm.first_step, swarm.final = ["other"], [1.0], first, FINAL
+    batches, rates = [], {}
+    for swarm.place, swarm.seed in enumerate((1, 2)):
+        member = trained(build(save_strategy="epoch", **settings))
+        batches += member.model.batches
+        rates |= history(member, "learning_rate")
+        assert abs(len(swarm.losses) - (last - first) / 2) <= 1
+        assert swarm.losses == pytest.approx(list(history(member, "loss").values()))
+        assert list(history(member, "eval_loss")) == [
+            step for step in history(plain, "eval_loss") if step > first
+        ]
+        assert (swarm.closes, member.state.epoch) == ([(last, True)], 3)
+        assert load_file(tmp_path / f"checkpoint-{last}" / "model.safetensors")["weight"].item() == FINAL
+    assert sorted(batches) == sorted(plain.model.batches[first:])
+    assert rates == {step: rate for step, rate in history(plain, "learning_rate").items() if step > first}
+
+
+@pytest.mark.parametrize(
+    ("others", "changes", "said"),
+    [
+        ([1.0], {"max_steps": 15}, "given in steps"),
+        ([1.0], {"callbacks": [SwarmCallback("run", reseed=False)]}, "reseed is false"),
+        ([], {}, "keeps its own epochs"),
+    ],
+)
+def test_member_that_divides_nothing_says_why(swarm, build, monkeypatch, others, changes, said):
+    notes = []
+    monkeypatch.setattr(log, "info", lambda text, *values: notes.append(text % values))
+    swarm.peers, swarm.others = ["other"], others
+    assert len(trained(build(**changes)).model.batches) == 15
+    assert [said in note for note in notes] == [True]
 
 
 def test_member_of_a_finished_run_takes_no_step(swarm, build):

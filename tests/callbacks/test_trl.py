@@ -64,6 +64,13 @@ def test_members_reward_whole_groups_in_different_orders(swarm, train, warnings,
     assert not warnings
 
 
+def test_members_that_divide_the_epoch_keep_the_steps_of_a_generation_together(swarm, train):
+    swarm.peers, swarm.others, groups = ["other"], [1.0], []
+    for swarm.place in (0, 1):
+        groups += train(num_iterations=2)[1]
+    assert sorted(groups) == [[prompt] * GROUP for prompt in QUESTIONS[:6]]
+
+
 def test_member_that_joins_between_two_generations_rewards_whole_groups(swarm, train):
     swarm.first_step = 1
     trainer, groups = train(shuffle_dataset=False, num_iterations=2)

@@ -229,6 +229,8 @@ class Attach(Params, frozen=True):
     """After a lost connection, the merge that the program's weights at ``step`` are based on."""
     steps: Annotated[int, Meta(ge=1, le=1 << 53)] | msgspec.UnsetType = msgspec.UNSET
     """The program's length, if it has stated one."""
+    data: Annotated[str, Meta(pattern=r"^([0-9a-f]{64})?\Z")] = ""
+    """A digest of the program's data, if it divides its epochs with members that have the same."""
 
 
 METHODS: Mapping[str, type[Params]] = {

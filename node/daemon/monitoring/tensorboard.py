@@ -1,22 +1,27 @@
 """Appends scalars to a TensorBoard event file, without depending on TensorBoard.
 
-The file is a sequence of TFRecords, each holding an ``Event`` protobuf. A run has a single file across restarts.
-Steps never decrease within a tag, so steps that are repeated after a crash are not written twice. The gap between
-two points grows with the step, which keeps a run of a billion steps below 1 MB per tag.
+The file is a sequence of TFRecords, each holding an ``Event`` protobuf. A run has a single file across restarts, to
+which its node and a user's program both append.
 """
 
-import math
+import errno
+import functools
+import os
 import struct
 from collections.abc import Iterator, Sequence
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, Self
 
+from filelock import FileLock
 from google.protobuf import descriptor_pb2, message_factory
+from google.protobuf.message import DecodeError
 
+TENSORBOARD_FOLDER = "tensorboard"
 FILE_NAME = "events.out.tfevents.gossamer"
 FILE_VERSION = "brain.Event:2"
-GAP_DIVISOR = 1000
-"""Two points of a tag are more than step / GAP_DIVISOR steps apart."""
+LOCK_S = 60.0
+CHECKED_BYTES = 1 << 20
+"""A crash damages only the end of the file, and checksums are slow."""
 
 _LENGTH = struct.Struct("<Q")
 _CHECKSUM = struct.Struct("<I")
@@ -32,74 +37,73 @@ class EventFile:
     """The event file in ``folder``. Methods block, and raise OSError."""
 
     def __init__(self, folder: Path) -> None:
-        self._path = folder / FILE_NAME
-        self._size: int | None = None
-        """The bytes in complete records; None until the file has been read."""
-        self._last: dict[str, Scalar] = {}
+        self.folder = folder.absolute()
+        self._path = self.folder / FILE_NAME
+        self._lock = FileLock(self.folder / "lock", timeout=LOCK_S)
 
-    def append(self, scalars: Sequence[Scalar], wall_time_s: float, *, final: bool = False) -> None:
-        """Write those of ``scalars`` that are far enough past the last point of their tag.
+    @classmethod
+    def of_run(cls, run_folder: Path) -> Self:
+        return cls(run_folder / TENSORBOARD_FOLDER)
 
-        With ``final``, the last scalar of each tag needs no gap, so that every curve ends on its final value.
-        """
-        if self._size is None:
-            self._size = self._scan()
-        events, last = [], dict(self._last)
-        endings = {scalar.tag: scalar for scalar in scalars} if final else {}
-        for scalar in scalars:
-            if _is_due(scalar, last.get(scalar.tag), ends_curve=endings.get(scalar.tag) is scalar):
-                last[scalar.tag] = scalar
-                summary = {"value": [{"tag": scalar.tag, "simple_value": scalar.value}]}
-                events.append(_Event(wall_time=wall_time_s, step=scalar.step, summary=summary))
-        if not events:
+    def append(self, scalars: Sequence[Scalar], wall_time_s: float) -> None:
+        if not scalars:
             return
-        if not self._size:
-            events.insert(0, _Event(wall_time=wall_time_s, file_version=FILE_VERSION))
-        data = b"".join(_frame(event.SerializeToString()) for event in events)
-        size, self._size = self._size, None  # If the write fails, the next one reads the file again.
-        self._path.parent.mkdir(mode=0o700, exist_ok=True)
-        with self._path.open("ab") as file:
-            if file.tell() < size:
-                return  # The file was deleted or cut short. The next write starts from what is left.
-            file.truncate(size)  # TensorBoard stops reading at a torn record.
-            file.write(data)
-        self._size, self._last = size + len(data), last
+        data = b"".join(
+            _frame(
+                _Event(
+                    wall_time=wall_time_s, step=step, summary={"value": [{"tag": tag, "simple_value": value}]}
+                )
+            )
+            for tag, step, value in scalars
+        )
+        self.folder.mkdir(mode=0o700, exist_ok=True)
+        with self._lock, self._path.open("ab", buffering=0) as file:
+            if not (size := file.tell()):
+                data = _frame(_Event(wall_time=wall_time_s, file_version=FILE_VERSION)) + data
+            if file.write(data) < len(data):
+                file.truncate(size)
+                raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
 
-    def _scan(self) -> int:
-        """Find the last point of each tag, and return the size of the intact part of the file."""
-        self._last, size = {}, 0
-        for payload, end in _intact_records(self._path.read_bytes() if self._path.exists() else b""):
-            event, size = _Event.FromString(payload), end
-            for value in event.summary.value:
-                self._last[value.tag] = Scalar(value.tag, event.step, value.simple_value)
-        return size
-
-
-def _is_due(scalar: Scalar, last: Scalar | None, *, ends_curve: bool) -> bool:
-    if last is None or scalar.step > last.step + scalar.step // GAP_DIVISOR:
-        return True
-    # The file stores single precision.
-    return (
-        ends_curve and scalar.step >= last.step and not math.isclose(scalar.value, last.value, rel_tol=1e-6)
-    )
-
-
-def _frame(payload: bytes) -> bytes:
-    length = _LENGTH.pack(len(payload))
-    return length + _masked_crc32c(length) + payload + _masked_crc32c(payload)
+    def repair(self) -> dict[str, Scalar]:
+        """Cut off a damaged end, at which TensorBoard would stop reading, and return the last point of each tag."""
+        last, size = {}, 0
+        if self._path.exists():
+            with self._lock, self._path.open("r+b") as file:
+                for event, end in _intact_events(file.read()):
+                    last.update(
+                        {e.tag: Scalar(e.tag, event.step, e.simple_value) for e in event.summary.value}
+                    )
+                    size = end
+                file.truncate(size)
+        return last
 
 
-def _intact_records(data: bytes) -> Iterator[tuple[bytes, int]]:
-    """Yield each record's payload and end offset, up to the first damaged record."""
+def _frame(event: Any) -> bytes:
+    payload: bytes = event.SerializeToString()
+    return _header(len(payload)) + payload + _masked_crc32c(payload)
+
+
+@functools.lru_cache
+def _header(length: int) -> bytes:
+    return _LENGTH.pack(length) + _masked_crc32c(_LENGTH.pack(length))
+
+
+def _intact_events(data: bytes) -> Iterator[tuple[Any, int]]:
+    """Yield each event and its end offset, up to the first damaged record."""
     offset = 0
     while offset + _LENGTH.size <= len(data):
+        (length,) = _LENGTH.unpack_from(data, offset)
         start = offset + _LENGTH.size + _CHECKSUM.size
-        payload = data[start : start + _LENGTH.unpack_from(data, offset)[0]]
-        record = _frame(payload)
-        if not data.startswith(record, offset):
+        payload, end = data[start : start + length], start + length + _CHECKSUM.size
+        is_recent = end > len(data) - CHECKED_BYTES
+        if not data.startswith(_header(length), offset) or (
+            is_recent and not data.startswith(_masked_crc32c(payload), start + length)
+        ):
             return
-        offset += len(record)
-        yield payload, offset
+        try:
+            yield _Event.FromString(payload), (offset := end)
+        except DecodeError:
+            return
 
 
 def _crc32c_of_byte(value: int) -> int:

@@ -11,7 +11,7 @@ import trio
 from msgspec import UNSET
 from msgspec.structs import replace
 
-from gossamer.gossip.membership.messages import Heartbeat
+from gossamer.gossip.membership.messages import Heartbeat, ProgramData
 from gossamer.gossip.merge.merger import Merger
 from gossamer.node.trainer.program_handle import ProgramHandle
 from gossamer.node.weights.pacing.adaptive import AdaptivePace
@@ -31,6 +31,8 @@ class OpenEndedPace(AdaptivePace):
         program = self._trainer
         fingerprint = program.fingerprints[-1] if program.fingerprints else UNSET
         beat = replace(beat, steps_total=program.length or beat.steps_total, fingerprint=fingerprint)
+        if program.data:
+            beat = replace(beat, program_data=ProgramData(program.data, program.stated_steps_per_s))
         return super().heartbeat(beat)
 
     def _members(self) -> dict[PeerId, MemberPace]:

@@ -8,7 +8,7 @@ from msgspec import UNSET
 
 from gossamer.gossip.membership.messages import Heartbeat
 from gossamer.node.peers.heartbeat_fields import Signals, is_keeper
-from gossamer.node.trainer.protocol import OVERRUN_STEPS, MemberPosition, MemberStep
+from gossamer.node.trainer.protocol import OVERRUN_STEPS, DataHolder, MemberPosition, MemberStep
 from gossamer.p2p.transport import PeerId
 from gossamer.training.spec.run_spec import OPEN_ENDED, RunSpec
 
@@ -55,6 +55,14 @@ def member_positions(spec: RunSpec, beats: Beats, length: int) -> list[MemberPos
         for peer, beat, _ in beats
         if beat.step
     ]
+
+
+def data_holders(spec: RunSpec, beats: Beats, data: bytes) -> dict[str, DataHolder]:
+    return {
+        peer: DataHolder(beat.step, claim.steps_per_s, is_idle=Signals.read(spec, beat).idle)
+        for peer, beat, _ in beats
+        if (claim := beat.program_data) is not UNSET and claim.digest == data
+    }
 
 
 class Overruns:

@@ -21,6 +21,7 @@ from gossamer.node.trainer.link import ANSWER_S
 from gossamer.node.trainer.program import Program
 from gossamer.node.trainer.program_handle import ProgramHandle
 from gossamer.node.trainer.protocol import (
+    DataHolder,
     Failure,
     Goodbye,
     Leave,
@@ -32,7 +33,14 @@ from gossamer.node.trainer.protocol import (
 )
 from gossamer.node.weights.mode import WeightsMode
 from gossamer.node.weights.pacing.open_ended import OpenEndedPace
-from gossamer.node.weights.programs.others import Overruns, entry_step, member_positions, member_steps, twins
+from gossamer.node.weights.programs.others import (
+    Overruns,
+    data_holders,
+    entry_step,
+    member_positions,
+    member_steps,
+    twins,
+)
 from gossamer.node.weights.programs.state_exchange import StateExchange
 from gossamer.p2p.transport import PeerId
 
@@ -93,6 +101,17 @@ class ProgramSessions:
     def positions(self) -> list[MemberPosition]:
         beats = self._node.contact.members.latest_heartbeats(trio.current_time())
         return member_positions(self._node.spec, beats, self._trainer.length)
+
+    def holders(self) -> dict[str, DataHolder]:
+        trainer, contact = self._trainer, self._node.contact
+        beats = contact.members.latest_heartbeats(trio.current_time())
+        own = DataHolder(trainer.step, trainer.stated_steps_per_s, is_own=True)
+        return dict(
+            sorted({**data_holders(self._node.spec, beats, trainer.data), contact.local: own}.items())
+        )
+
+    def note_logged(self, values: dict[str, float]) -> None:
+        self._trainer.logged |= values
 
     def twin_members(self) -> list[PeerId]:
         beats = self._node.contact.members.latest_heartbeats(trio.current_time())
@@ -167,6 +186,8 @@ class ProgramSessions:
             self._host.live.continue_from(based_on)
         trainer.program_device, program.continues, self._pace.is_idle = program.device, continues, False
         trainer.length, trainer.fingerprints = program.length, []
+        # Members that train would leave a share of the steps to this one, which is yet to fetch their weights.
+        trainer.data, trainer.stated_steps_per_s = program.data if self._node.is_held else b"", 0.0
 
     def _is_continued_by(self, older: bytes, head: bytes) -> bool:
         """Return whether weights that are based on ``older`` are based on ``head``: a merge alone changes nothing."""
@@ -196,7 +217,7 @@ class ProgramSessions:
             await self._catch_up(program)
         if not trainer.has_weights:
             await self._host.live.discard_progress()
-        trainer.step = step
+        trainer.step, trainer.data = step, program.data
         node.stepped_s = trio.current_time()
         self._set_phase(Phase.TRAINING)
         await self._resume(program)
@@ -327,7 +348,10 @@ class ProgramSessions:
 
         def are_done() -> bool:
             if leave.has_own_data:
-                overruns.update(self.positions(), self.stepping_members())
+                holders = self.holders()
+                overruns.update(
+                    [e for e in self.positions() if e.peer not in holders], self.stepping_members()
+                )
             if overruns.members:
                 return True
             beats = [beat for peer, beat in self._heartbeats().items() if peer not in late]

@@ -34,9 +34,14 @@ GOSSIP = status_of(
     curve=CURVE,
     contributions=CONTRIBUTIONS,
     remaining_s=90.0,
+    learning_rate=1e-3,
+    gradient_norm=0.5,
 )
 UNSEEN = {
     "gossamer_uptime_seconds",
+    "gossamer_run_step",
+    "gossamer_learning_rate",
+    "gossamer_gradient_norm",
     "gossamer_tokens",
     "gossamer_paused",
     "gossamer_members_paused",

@@ -4,7 +4,8 @@ import pytest
 import trio
 from msgspec.structs import replace
 
-from gossamer.node.daemon.monitoring.recorder import SAVE_S, HistoryRecorder
+from gossamer.node.daemon.monitoring.recorder import SAVE_S, HistoryRecorder, new_scalars
+from gossamer.node.daemon.monitoring.tensorboard import Scalar
 from gossamer.node.history import run_history
 from gossamer.node.history.run_history import PATH, RunHistory, read_history
 from gossamer.node.home.disk import LocalDisk
@@ -48,14 +49,34 @@ async def test_member_that_left_is_remembered_after_a_restart(tmp_path, chain):
     assert restarted.history.curves[B].step == [49]
 
 
-async def test_custom_run_records_its_loss_and_logged_values(tmp_path, chain):
+async def test_custom_run_records_its_loss_and_the_figures_that_prometheus_has(tmp_path, chain):
     recorder = await recorder_in(tmp_path, chain)
     status = recorder.annotate(custom_status(loss=-2.5e-6))
     await recorder.finish(status)
     assert recorder.history.curves[status.peer].loss == [-2.5e-6]
-    assert {tag: value for tag, _, value in scalars_in(tmp_path / "tensorboard")} == pytest.approx(
-        {"loss/training": -2.5e-6, "speed/steps_per_second": 0.25, "logged/accuracy": 0.75, "logged/lr": 3e-5}
+    written = {tag: value for tag, _, value in scalars_in(tmp_path / "tensorboard")}
+    assert (written["loss/training"], written["speed/steps_per_second"]) == pytest.approx((-2.5e-6, 0.25))
+    assert (written["node/merges_total"], written["node/sent_bytes_total"]) == (
+        status.merges,
+        status.bytes_sent,
     )
+
+
+async def test_figures_are_written_once_at_the_runs_step_also_across_restarts(tmp_path, chain):
+    for run_step, loss, points in [(60, 3.0, 1), (70, 3.0, 1), (80, 2.0, 2), (80, 1.5, 2)]:
+        curve = replace(CURVE, points=CURVE.points[:points])
+        recorder = await recorder_in(tmp_path, chain)
+        await recorder.finish(recorder.annotate(replace(STATUS, run_step=run_step, loss=loss, curve=curve)))
+    scalars = scalars_in(tmp_path / "tensorboard")
+    assert [each[1:] for each in scalars if each[0] == "loss/training"] == [(60, 3.0), (80, 2.0), (80, 1.5)]
+    assert [step for tag, step, _ in scalars if tag == "loss/held_out"] == [0, 80]
+
+
+@pytest.mark.parametrize(("step", "is_written"), [(4999, False), (5005, False), (5006, True)])
+def test_gap_between_two_points_grows_with_the_step(step, is_written):
+    last = {"loss/training": Scalar("loss/training", 5000, 9.0)}
+    scalars = new_scalars(replace(STATUS, step=step), last, final=False)
+    assert any(each.tag in last for each in scalars) is is_written
 
 
 async def test_large_swarm_lists_the_largest_shares_and_this_node(tmp_path, chain, monkeypatch):
@@ -105,11 +126,8 @@ async def test_history_is_saved_on_a_timer_and_events_as_they_come(tmp_path, cha
         nursery.start_soon(advance)
         await recorder.run(snapshot)
     assert saved == [False, False, False, True]
-    assert scalars_in(tmp_path / "tensorboard") == [
-        ("loss/training", 50, 2.75),
-        ("speed/bytes_per_second", 50, 12_345),
-        *(("loss/held_out", point.step, point.loss) for point in CURVE.points),
-    ]
+    losses = [value for tag, _, value in scalars_in(tmp_path / "tensorboard") if tag.startswith("loss/")]
+    assert losses == [2.75, *(point.loss for point in CURVE.points)]
 
 
 async def test_write_errors_are_logged_once(tmp_path, chain, log_entries):
