@@ -24,10 +24,9 @@ from gossamer.common.processes import final_error
 from gossamer.common.system import shell
 from gossamer.node.description.texts import parameters_text
 from gossamer.node.home.folder import AlreadyRunning
-from gossamer.training.spec.models import HuggingFaceSpec
 
 if TYPE_CHECKING:
-    from gossamer.cli.testnet.folder import LaunchPlan
+    from gossamer.cli.testnet.plan import LaunchPlan
     from gossamer.cli.testnet.report import FinalReport
     from gossamer.node.params import Params
     from gossamer.training.spec.run_spec import RunSpec
@@ -47,6 +46,12 @@ Number = Annotated[
 @command(testnet_app, "up")
 def up(
     common: CommandContext,
+    program: Annotated[
+        list[str] | None,
+        typer.Argument(
+            metavar="[-- PROGRAM...]", help="A command that uses gossamer.Swarm, to run as every member."
+        ),
+    ] = None,
     *,
     new_run: NewRunOptions,
     options: UpOptions,
@@ -56,15 +61,22 @@ def up(
 
     With --model, it rehearses the job that `gossamer run` would start with the same options. The nodes divide the
     data between them. With --run, --steps or --epochs override the length of the spec.
+
+    After --, name your own program instead, as in `gossamer testnet up -n 3 -- python train.py`.
     """
     began_s = time.monotonic()  # noqa: TID251 - there is no event loop yet
     with common.activity("preparing the run"):
         common.show_log(brief=True)
-        from gossamer.cli.testnet.folder import LaunchPlan
-        from gossamer.cli.testnet.preparing import prepare_launch
+        from gossamer.cli.testnet.plan import LaunchPlan
+        from gossamer.cli.testnet.preparing import prepare_launch, prepare_program
 
-        plan = LaunchPlan.load(options.folder) if prepared else prepare_launch(common, options, new_run)
-    notice = "" if plan.fresh else _finished_notice(plan.folder, plan.data)
+        if prepared:
+            plan = LaunchPlan.load(options.folder)
+        elif program:
+            plan = prepare_program(options, new_run, program)
+        else:
+            plan = prepare_launch(common, options, new_run)
+    notice = "" if plan.fresh or plan.program else _finished_notice(plan.folder, plan.data)
     if options.detach:
         if notice:
             common.warn(notice)
@@ -83,9 +95,9 @@ def _supervise(common: CommandContext, plan: LaunchPlan, notice: str, prepared_s
 
     spec = plan.spec
     err = common.err()
-    steps = f"{'up to ' if spec.shared_data else ''}{spec.train.steps:,} steps each"
+    job = _job_text(spec) if spec else escape(shell.join(plan.program))
     err.print(
-        f"{pluralize(plan.nodes, 'node')} on 127.0.0.1, run '{spec.name}': {_size(spec)}, {steps}"
+        f"{pluralize(plan.nodes, 'node')} on 127.0.0.1, {job}"
         + plan.adapt("    logs: gossamer testnet logs -f"),
         soft_wrap=True,
     )
@@ -94,13 +106,14 @@ def _supervise(common: CommandContext, plan: LaunchPlan, notice: str, prepared_s
         common.print(report, report_view(report))
         if notice:
             common.warn(notice)
-        if report.weights_agree and spec.may_chat and not spec.probes_weights:
+        if report.weights_agree and spec and spec.may_chat and not spec.probes_weights:
             common.hint(
                 f"\ntalk to it: gossamer chat --home {shell.quote(display_path(plan.folder / 'node-1'))}"
             )
         _print_real_run(common, report)
 
-    supervisor = Supervisor(plan, view_for(err, f"testnet {spec.name}"), reported=show, prepared_s=prepared_s)
+    view = view_for(err, f"testnet {spec.name}" if spec else "testnet")
+    supervisor = Supervisor(plan, view, reported=show, prepared_s=prepared_s)
     report = trio.run(supervisor.run)
     if report is None:
         raise KeyboardInterrupt
@@ -133,7 +146,7 @@ def status(common: CommandContext, folder: Folder = TESTNET_FOLDER) -> None:
     file = folder / "report.json"
     report = msgspec.json.decode(file.read_bytes(), type=FinalReport) if file.exists() else None
     try:
-        rows = _ask(folder, "status", result_type=list[NodeRow])
+        rows = _ask(folder, "nodes", result_type=list[NodeRow])
     except GossamerError:
         if report is None:
             raise
@@ -150,7 +163,7 @@ def status(common: CommandContext, folder: Folder = TESTNET_FOLDER) -> None:
 @command(testnet_app, "dashboard")
 def dashboard(common: CommandContext, folder: Folder = TESTNET_FOLDER) -> None:
     """Open a dashboard of all nodes in a browser."""
-    answer: dict[str, Any] = _ask(folder, "dashboard")
+    answer: dict[str, Any] = _ask(folder, "page")
     show_page(common, answer["url"])
 
 
@@ -166,9 +179,9 @@ def logs(
     ] = False,
     folder: Folder = TESTNET_FOLDER,
 ) -> None:
-    """Print the nodes' logs."""
+    """Print the logs of the nodes and of their programs."""
     pattern = "*-*" if node is None else f"node-{node}"
-    files = sorted(folder.glob(f"{pattern}/logs/node.log"))
+    files = sorted(folder.glob(f"{pattern}/logs/*.log"))
     if not files:
         others = sorted(path.parents[1].name for path in folder.glob("node-*/logs/node.log"))
         raise GossamerError(
@@ -241,9 +254,9 @@ def down(
     common.print({"down": True, "purged": purge and exists}, text)
 
 
-def _size(spec: RunSpec) -> str:
-    size = parameters_text(spec.model.parameters)
-    return f"adapters for {size}" if isinstance(spec.model, HuggingFaceSpec) and spec.model.lora else size
+def _job_text(spec: RunSpec) -> str:
+    size = f"{'adapters for ' if spec.lora else ''}{parameters_text(spec.model.parameters)}"
+    return f"run '{spec.name}': {size}, {'up to ' if spec.shared_data else ''}{spec.train.steps:,} steps each"
 
 
 def _detach(common: CommandContext, folder: Path) -> None:
@@ -301,7 +314,7 @@ def _detach(common: CommandContext, folder: Path) -> None:
 
 def _control_node(common: CommandContext, folder: Path, method: str, number: int, done: str) -> None:
     from gossamer.cli.testnet.live_view import NodeRow
-    from gossamer.cli.testnet.supervisor import PickNode
+    from gossamer.cli.testnet.methods import PickNode
 
     row = _ask(folder, method, PickNode(node=number), result_type=NodeRow)
     common.print(row, f"{done} {row.name}")

@@ -6,8 +6,8 @@ from typing import Any
 
 import trio
 
-from gossamer.cli.testnet.folder import LaunchPlan
 from gossamer.cli.testnet.node_process import NodeProcess
+from gossamer.cli.testnet.plan import LaunchPlan
 from gossamer.node.daemon.dashboard.samples import GeneratedSample, prompt_of, sample_request, shown_text
 from gossamer.node.daemon.dashboard.scene import MonitoredNode
 from gossamer.node.daemon.dashboard.server import serve_dashboard
@@ -18,7 +18,7 @@ class SwarmDashboard:
     def __init__(self, nodes: Sequence[NodeProcess], plan: LaunchPlan) -> None:
         self._nodes = nodes
         self._plan = plan
-        self._prompt = prompt_of(plan.spec)
+        self._prompt = prompt_of(plan.spec) if plan.spec else None
         self._turn = -1
 
     async def serve(self, *, task_status: Any) -> None:
@@ -38,7 +38,7 @@ class SwarmDashboard:
     async def generate_sample(self, count: int) -> GeneratedSample | None:
         """Generate text on the next node. Nodes take turns, which spreads the CPU cost."""
         up = [node for node in self._nodes if node.up]
-        if self._prompt is None or not up:
+        if self._prompt is None or self._plan.spec is None or not up:
             return None
         self._turn += 1
         node = up[self._turn % len(up)]

@@ -29,7 +29,7 @@ class NodeRow(msgspec.Struct, frozen=True, kw_only=True):
     alone: bool
     """True for a baseline node, which trains in isolation."""
     part: str
-    """The part of the data it trains on, k/n."""
+    """The part of the data it trains on, k/n; empty for all of it."""
     state: str
     """The node's phase (starting, training, merging, finished, stopping), "killed", or "died" with the exit code."""
     pid: int | None
@@ -178,12 +178,13 @@ def _cells(row: NodeRow, names: Mapping[str, str]) -> list[Text | ProgressBar | 
     phase = Text(_state(row), style=_PHASE_STYLES.get(row.state.split()[0], ""))
     if status is None:
         return [name, phase, *[""] * 8]
+    total = status.steps_total
     last = "trains alone" if row.alone else exchange_text(status, names)
     return [
         name,
         phase,
-        ProgressBar(total=max(status.steps_total, 1), completed=status.progress, width=BAR_CELLS),
-        f"{min(status.progress, status.steps_total)}/{status.steps_total}",
+        ProgressBar(total=total, completed=status.progress, width=BAR_CELLS) if total else "",
+        f"{min(status.progress, total)}/{total}" if total else str(status.progress),
         loss(status.loss),
         f"{status.tokens_per_s:,.0f}" if status.phase == "training" else "",
         str(connected_count(status)),

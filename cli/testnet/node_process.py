@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import Any
 
 import psutil
+import trio
 
 from gossamer.cli.testnet.live_view import NodeRow
 from gossamer.common.errors import GossamerError
@@ -50,7 +51,7 @@ class NodeProcess:
         base: Path | None = None,
         data: Path | None = None,
     ) -> None:
-        """``base`` is the model to start from, and ``data`` the training data, of which the node uses ``part``."""
+        """``base`` is the model to start from. The node trains on ``part`` of ``data``, or else on all of it."""
         self.name = name
         self.part = part
         self.alone = alone
@@ -63,7 +64,7 @@ class NodeProcess:
         self._base = base
         self._data = data
         self.columns = NO_COLUMNS
-        self.measure: Collection[MeasuredLoss] = ("start", "own", "merged")
+        self.measure: Collection[MeasuredLoss] = ("start", "own", "merged", "curve")
         """The held-out losses that the node computes."""
         self.settings: dict[str, str] = {}
         """Further settings, by name. They override the node's settings file."""
@@ -78,9 +79,15 @@ class NodeProcess:
         return self._process is not None and self._process.poll() is None
 
     @property
+    def is_running(self) -> bool:
+        """True while any of the member's processes is left."""
+        return self.up
+
+    @property
     def finished(self) -> bool:
         """True once the node has trained, merged and measured the result."""
-        return self.up and self._answered and self.status is not None and self.status.phase == "finished"
+        status = self.status if self.up and self._answered else None
+        return status is not None and status.phase == "finished" and not status.measuring
 
     @property
     def state(self) -> str:
@@ -104,7 +111,7 @@ class NodeProcess:
                 stdin=subprocess.DEVNULL,
                 stdout=log,
                 stderr=log,
-                env=_node_environment(self.name, self.measure, self.settings),
+                env=self.environment(),
                 **DETACHED,
             )
         self.starts += 1
@@ -112,7 +119,8 @@ class NodeProcess:
 
     def command(self, bootstrap: Sequence[str]) -> list[str]:
         command = [sys.executable, "-P", "-m", "gossamer", "run", "--home", str(self.home.data_folder)]
-        command += ["--run", str(self._spec_file), "--part", self.part, "--threads", "1", "--json"]
+        command += ["--run", str(self._spec_file), "--threads", "1", "--json"]
+        command += ["--part", self.part] if self.part else []
         command += ["--listen", f"/ip4/127.0.0.1/tcp/{self._port}", "--parent", str(os.getpid())]
         command += ["--no-private"] if self.key_file is None else ["--swarm-key", str(self.key_file)]
         if self._base is not None:
@@ -125,9 +133,12 @@ class NodeProcess:
             command += ["--bootstrap", address]
         return command
 
+    def environment(self) -> dict[str, str]:
+        return _node_environment(self.name, self.measure, self.settings)
+
     def kill(self) -> None:
         """End the process at once. To the other nodes, this looks like a power cut."""
-        if self._process is not None and self.up:
+        if self._process is not None and self._process.poll() is None:
             self._killed = True
             self._process.kill()
             self._process.wait()
@@ -139,11 +150,16 @@ class NodeProcess:
 
     async def stop(self) -> None:
         """Ask the node to stop cleanly. If it does not answer, ``terminate`` it."""
-        if self.up:
+        if self.is_running:
             try:
                 await ask(self.home.control_socket, "stop", Stop(), timeout_s=STATUS_TIMEOUT_S)
             except GossamerError:
                 self.terminate()
+
+    async def wait_for_exit(self) -> None:
+        if self._process is not None:
+            with contextlib.suppress(subprocess.TimeoutExpired):
+                await trio.to_thread.run_sync(self._process.wait, STATUS_TIMEOUT_S)
 
     async def refresh(self) -> None:
         """Refresh ``status``. If the node does not respond, the previous status is retained."""

@@ -20,10 +20,11 @@ _RUN = typer.Option(
 )
 _SEED = typer.Option("--seed", min=0, help="Override the seed in the run spec.")
 _ALONE = typer.Option(
-    "--alone", min=0, max=64, help="Number of extra nodes that train in isolation, as a baseline."
+    "--alone", min=0, max=64, help="Number of extra nodes that each do the whole job alone, as a baseline."
 )
 _KILL_DEMO = typer.Option(
-    "--kill-demo", help="Kill the last node at 40% of the run and restart it 10 seconds later."
+    "--kill-demo",
+    help="Kill the last node at 40% of the run, or early in a program, and restart it 10 seconds later.",
 )
 _BASE = typer.Option(
     "--base",
@@ -63,10 +64,6 @@ class UpOptions:
     detach: Annotated[bool, _DETACH] = False
 
     def __post_init__(self) -> None:
-        if self.alone > self.nodes:
-            raise typer.BadParameter(
-                "--alone cannot exceed --nodes, because each baseline node trains on one swarm node's data"
-            )
         if self.private and self.public:
             raise typer.BadParameter(
                 "a swarm cannot be both private and public: leave out --private or --public"

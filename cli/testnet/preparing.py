@@ -2,6 +2,7 @@
 
 import contextlib
 import os
+import shutil
 from dataclasses import replace
 from pathlib import Path
 
@@ -15,7 +16,6 @@ from gossamer.cli.inputs.data_options import mixed_data, resolve_columns
 from gossamer.cli.inputs.new_run_options import NewRunOptions, as_arguments
 from gossamer.cli.inputs.settings import data_settings
 from gossamer.cli.testnet.folder import (
-    LaunchPlan,
     another_testnet,
     forget_preparation,
     is_claimed,
@@ -23,6 +23,8 @@ from gossamer.cli.testnet.folder import (
     supervisor_home,
 )
 from gossamer.cli.testnet.options import UpOptions
+from gossamer.cli.testnet.plan import LaunchPlan
+from gossamer.cli.views.advice import display_path
 from gossamer.common.errors import GossamerError
 from gossamer.common.system import shell
 from gossamer.node.home.config import NodeConfig
@@ -58,7 +60,9 @@ def prepare_launch(common: CommandContext, options: UpOptions, new_run: NewRunOp
     with lock_folder(folder):
         if options.fresh or not is_claimed(folder):
             forget_preparation(folder)
-        spec, config = _prepare_run(common, replace(options, folder=folder), request, config)
+        options = replace(options, folder=folder)
+        spec, config = _prepare_run(common, options, request, config)
+        alone_spec = _for_one_machine(common, spec, request, config) if options.alone else None
     is_in_hub_cache = spec.shared_data and spec.shared_data.name
     return LaunchPlan(
         folder=folder,
@@ -74,6 +78,40 @@ def prepare_launch(common: CommandContext, options: UpOptions, new_run: NewRunOp
         device=options.device,
         columns=columns,
         real_run=_real_run(options, new_run),
+        alone_spec=alone_spec,
+        estimate=_estimate(options, spec, config),
+    )
+
+
+def prepare_program(options: UpOptions, new_run: NewRunOptions, program: list[str]) -> LaunchPlan:
+    """Raises GossamerError or BadParameter."""
+    of_run = as_arguments(
+        ("--run", options.run),
+        ("--seed", options.seed),
+        ("--base", options.base),
+        ("--device", options.device),
+        ("--columns", options.columns),
+        ("--public", options.public),
+    )
+    if flags := [word for word in (*of_run, *new_run.arguments()) if word.startswith("--")]:
+        raise typer.BadParameter(
+            f"{', '.join(flags)} cannot describe a program: put its own options after it"
+        )
+    if shutil.which(program[0]) is None:
+        raise GossamerError(
+            f"there is no command {program[0]}",
+            fix="name your program in full: gossamer testnet up -- python train.py",
+        )
+    (folder := options.folder.resolve()).mkdir(parents=True, exist_ok=True)
+    return LaunchPlan(
+        folder=folder,
+        spec=None,
+        nodes=options.nodes,
+        alone=options.alone,
+        keep=options.keep or options.detach,
+        kill_demo=options.kill_demo,
+        fresh=options.fresh,
+        program=tuple(program),
     )
 
 
@@ -104,6 +142,8 @@ def _prepare_run(
         config = structs.replace(config, base_path=base_of(request.model, spec))
     if spec.stewards:  # The first node gets this key.
         spec = structs.replace(spec, stewards=(founder_of(supervisor_home(options.folder)),))
+    else:
+        spec = _with_founder(options, spec)
     if options.seed is not None:
         spec = structs.replace(spec, seed=options.seed)
     check_fan_out(spec, options.nodes)
@@ -114,6 +154,24 @@ def _prepare_run(
             common, spec, LengthRequest(epochs=request.length.epochs, members=options.nodes), config
         )
     return spec, config
+
+
+def _with_founder(options: UpOptions, spec: RunSpec) -> RunSpec:
+    """Let the first node change the plan, unless the testnet has already begun with another founder."""
+    if (begun := options.folder / "run.toml").exists() and is_claimed(options.folder) and not options.fresh:
+        return structs.replace(spec, founder=load_run_spec(begun).founder)
+    if spec.one_byte or (options.run and not spec.founder):
+        return spec
+    return structs.replace(spec, founder=founder_of(supervisor_home(options.folder)))
+
+
+def _for_one_machine(
+    common: CommandContext, spec: RunSpec, request: RunRequest, config: NodeConfig
+) -> RunSpec | None:
+    """Return the baseline's spec, if the swarm's steps were chosen for several members."""
+    if request.model is not None or request.length.epochs is None:
+        return None
+    return _length(common, spec, LengthRequest(epochs=request.length.epochs), config).spec
 
 
 def _model_spec(
@@ -173,16 +231,30 @@ def _pin(spec: RunSpec, config: NodeConfig, folder: Path) -> tuple[RunSpec, Node
 
 
 def _with_epochs(common: CommandContext, spec: RunSpec, asked: LengthRequest, config: NodeConfig) -> RunSpec:
-    location = locate_data(config.data_path, config)
-    model = find_local_model(spec, config.base_path)
-    length = plan_length(spec, asked, location, model, config, doing=common.doing, timed=False)
-    _print_coverage(common, length)
+    _print_coverage(common, length := _length(common, spec, asked, config))
     return length.spec
+
+
+def _length(common: CommandContext, spec: RunSpec, asked: LengthRequest, config: NodeConfig) -> Length:
+    location, model = locate_data(config.data_path, config), find_local_model(spec, config.base_path)
+    return plan_length(spec, asked, location, model, config, doing=common.doing, timed=False)
 
 
 def _print_coverage(common: CommandContext, length: Length) -> None:
     who = "the node covers" if length.members == 1 else f"together, the {length.members} nodes cover"
     common.hint(f"{who} {length.coverage()}")
+
+
+def _estimate(options: UpOptions, spec: RunSpec, config: NodeConfig) -> str:
+    if spec.one_byte:
+        return ""
+    inputs = as_arguments(
+        ("--data", config.data_path),
+        ("--base", config.base_path),
+        ("--columns", options.columns),
+        ("--nodes", max(2, options.nodes)),
+    )
+    return shell.join(["gossamer", "sim", "compare", display_path(options.folder / "run.toml"), *inputs])
 
 
 def _real_run(options: UpOptions, new_run: NewRunOptions) -> str:

@@ -19,6 +19,7 @@ from gossamer.cli.views.status import plain_table
 from gossamer.common.errors import GossamerError
 from gossamer.common.formatting import duration, format_bytes
 from gossamer.node.description.texts import loss, one_line
+from gossamer.node.status import NodeStatus
 
 
 class WeightsDiffer(GossamerError):
@@ -44,12 +45,14 @@ class NodeResult(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class AloneResult(msgspec.Struct, frozen=True, kw_only=True):
-    """The final state of a baseline node, which trained in isolation."""
+    """The final state of a baseline node, which did the whole job alone."""
 
     name: str
     part: str
+    """Empty, unless a release before 0.10 trained it on a part of the data."""
     steps: int
-    loss: float | None
+    loss: float | None = None
+    """Of the weights that it would export."""
 
 
 class FinalReport(msgspec.Struct, frozen=True, kw_only=True):
@@ -62,6 +65,12 @@ class FinalReport(msgspec.Struct, frozen=True, kw_only=True):
     start_loss: float | None = None
     """The loss of the pretrained model, or None if the run started from scratch."""
     merged_loss: float | None
+    difference: float | None = None
+    """``merged_loss`` minus the mean loss of the baselines."""
+    margin: float | None = None
+    """Half the width of its 95% confidence interval, which covers only the choice of the held-out data."""
+    logged: dict[str, dict[str, float | None]] = {}
+    """By node, the last of each value that its program has logged."""
     weights_hash: str | None
     """The hexadecimal BLAKE3 hash of the merged weights that most nodes hold."""
     weights_agree: bool
@@ -81,6 +90,8 @@ class FinalReport(msgspec.Struct, frozen=True, kw_only=True):
     """The problems that the first node reports at the end, such as a rising held-out loss."""
     real_run: str = ""
     """The command that starts the same job outside a testnet; empty for the built-in demo."""
+    estimate: str = ""
+    """The command that estimates the job's worth on separate machines."""
 
 
 def build_report(rows: Sequence[NodeRow], *, run_id: str, seconds: float) -> FinalReport:
@@ -97,7 +108,9 @@ def build_report(rows: Sequence[NodeRow], *, run_id: str, seconds: float) -> Fin
         run_id=run_id,
         seconds=seconds,
         nodes=nodes,
-        alone=[_alone_result(row) for row in rows if row.alone],
+        alone=[
+            AloneResult(name=row.name, part=row.part, steps=_steps(row.status)) for row in rows if row.alone
+        ],
         start_loss=next((value for value in started if value is not None), None),
         merged_loss=next((value for value in merged if value is not None), None),
         weights_hash=weights_hash,
@@ -138,7 +151,8 @@ def report_view(report: FinalReport) -> RenderableType:
     averaged = sum(node.contributed for node in report.nodes)
     if report.weights_agree:
         origin = f"the average of {averaged}" if report.records is None else f"from {report.records:,} probes"
-        verdict = f"{holders} of {len(report.nodes)} nodes hold the same weights, {origin}"
+        verdict = f"{holders} of {len(report.nodes)} nodes hold the same weights"
+        verdict += "" if report.logged else f", {origin}"  # Programs merge their last steps one by one.
         parts.append(Text(verdict, style="green"))
     else:
         parts.append(Text("THE NODES HOLD DIFFERENT WEIGHTS", style="bold red"))
@@ -152,9 +166,15 @@ def report_view(report: FinalReport) -> RenderableType:
         facts.append(
             ("held out", f"{report.held_out_bytes:,} bytes, BLAKE3 {(report.held_out_digest or '')[:16]}")
         )
+    if report.difference is not None:
+        facts.append(("alone", _difference_text(report.difference, report.margin)))
     if report.exported is not None:
         facts.append(("exported", f"{report.exported}  ({format_bytes(report.exported_bytes or 0)})"))
-    facts.append(("took", duration(report.seconds)))
+    facts.append(
+        ("took", f"{duration(report.seconds)}; the nodes share this machine's cores, so no time is saved")
+    )
+    if report.estimate:
+        facts.append(("worth", f"estimate it for separate machines: {report.estimate} --step-s SECONDS"))
     facts += [("stopped", f"early, because {report.stop_reason}")] if report.stop_reason else []
     facts += [("warn", one_line(warning)) for warning in report.warnings]
     parts += [Text(f"{label:<9}{text}") for label, text in facts]
@@ -163,8 +183,24 @@ def report_view(report: FinalReport) -> RenderableType:
     return Group(*parts)
 
 
+def _difference_text(difference: float, margin: float | None) -> str:
+    text = f"the swarm's loss is {abs(difference):.4f} {'below' if difference < 0 else 'ABOVE'} that of one machine"
+    if margin is None:
+        return f"{text}; too little data is held out for an interval"
+    interval = f"95% interval {difference - margin:+.4f} to {difference + margin:+.4f}"
+    return f"{text} ({interval}){', which may be noise' if abs(difference) <= margin else ''}"
+
+
 def _losses_table(report: FinalReport) -> Table:
-    numbers = ("steps", "held-out loss", "sent", "received")
+    def measured(name: str, held_out: float | None) -> str:
+        logged = report.logged.get(name)
+        return (
+            loss(held_out)
+            if logged is None
+            else escape(", ".join(f"{k} {loss(v)}" for k, v in logged.items()))
+        )
+
+    numbers = ("steps", "last logged" if report.logged else "held-out loss", "sent", "received")
     table = plain_table("", *numbers, "final weights", right=numbers)
     if report.start_loss is not None:
         table.add_row("before training", "0", loss(report.start_loss), "", "", "")
@@ -173,22 +209,17 @@ def _losses_table(report: FinalReport) -> Table:
         table.add_row(
             name if node.state == "finished" else f"{name} ({node.state})",
             str(node.steps),
-            loss(node.loss_before),
+            measured(node.name, node.loss_before),
             format_bytes(node.bytes_sent),
             format_bytes(node.bytes_received),
             node.weights_hash or "-",
         )
     for alone in report.alone:
-        table.add_row(
-            f"{alone.name} (part {alone.part}, no exchange)", str(alone.steps), loss(alone.loss), "", "", ""
-        )
-    best = min((alone.loss for alone in report.alone if alone.loss is not None), default=None)
-    gain = ""
-    if best is not None and report.merged_loss is not None:
-        gain = f"{abs(best - report.merged_loss):.4f} {'below' if report.merged_loss < best else 'ABOVE'}"
-        gain += " the node alone" if len(report.alone) == 1 else " the best node alone"
-    label = "merged model" if report.records is None else "shared model"
-    table.add_row(f"[bold]{label}[/]", "", f"[bold]{loss(report.merged_loss)}[/]", "", "", escape(gain))
+        name = f"{alone.name} ({f'part {alone.part}' if alone.part else 'all data'})"
+        table.add_row(name, str(alone.steps), measured(alone.name, alone.loss), "", "", "")
+    if not report.logged:
+        label = "merged model" if report.records is None else "shared model"
+        table.add_row(f"[bold]{label}[/]", "", f"[bold]{loss(report.merged_loss)}[/]", "", "", "")
     return table
 
 
@@ -203,7 +234,7 @@ def _node_result(row: NodeRow) -> NodeResult:
         name=row.name,
         peer=status.peer if status else "",
         state=row.state,
-        steps=status.step if status else 0,
+        steps=_steps(status),
         loss_before=merge.loss_before if merge else None,
         loss_merged=merge.loss_merged if merge else None,
         weights_hash=merge.weights_hash if merge else probes.state if probes else None,
@@ -215,12 +246,6 @@ def _node_result(row: NodeRow) -> NodeResult:
     )
 
 
-def _alone_result(row: NodeRow) -> AloneResult:
-    """Use the loss before the merge, which for a baseline node is the loss of its own model."""
-    merge = row.status.last_merge if row.status else None
-    return AloneResult(
-        name=row.name,
-        part=row.part,
-        steps=row.status.step if row.status else 0,
-        loss=merge.loss_before if merge else None,
-    )
+def _steps(status: NodeStatus | None) -> int:
+    """Return the member's own steps. A program's ``step`` also counts those that it has left to others."""
+    return 0 if status is None else status.tokens if status.is_custom else status.earlier_steps + status.step

@@ -5,25 +5,24 @@ another terminal while the nodes remain its child processes.
 """
 
 import contextlib
+import statistics
 from collections.abc import AsyncIterator, Callable, Generator, Sequence
 from functools import partial
 from typing import Any
 
 import msgspec
 import trio
+from msgspec.structs import replace
 
 from gossamer.cli.testnet.dashboard import SwarmDashboard
-from gossamer.cli.testnet.folder import (
-    LaunchPlan,
-    TestnetError,
-    export_path,
-    lock_folder,
-    prepare_nodes,
-    supervisor_home,
-)
+from gossamer.cli.testnet.folder import TestnetError, lock_folder, supervisor_home
 from gossamer.cli.testnet.live_view import NodeRow, SupervisorView
+from gossamer.cli.testnet.members import export_path, prepare_nodes
+from gossamer.cli.testnet.methods import TESTNET_METHODS, NoParams, PickNode
 from gossamer.cli.testnet.node_process import NodeProcess, StallDetector
-from gossamer.cli.testnet.report import AloneResult, FinalReport, build_report, with_merged_loss
+from gossamer.cli.testnet.plan import LaunchPlan
+from gossamer.cli.testnet.program_process import ProgramProcess
+from gossamer.cli.testnet.report import FinalReport, build_report, with_merged_loss
 from gossamer.common.background import open_service_nursery
 from gossamer.common.errors import GossamerError
 from gossamer.common.processes import final_error
@@ -33,7 +32,8 @@ from gossamer.node.daemon.dashboard.samples import prompt_of, shown_text
 from gossamer.node.daemon.process.signals import StopSignals
 from gossamer.node.model.chat_request import Sample
 from gossamer.node.model.export_request import Export
-from gossamer.node.params import Params
+from gossamer.node.result.comparison import compare
+from gossamer.training.inner.document_losses import DocumentLosses
 from gossamer.training.spec.models import HuggingFaceSpec
 from gossamer.training.spec.run_spec import RunSpec, run_id
 
@@ -52,33 +52,6 @@ TEMPERATURES = 0.8, 0.7, 0.6
 """Several are tried, because a small model sometimes generates only whitespace."""
 SAMPLE_BYTES_LARGE = 100
 """The sample size for a Hugging Face model, which may take a second per word."""
-
-
-class PickNode(Params, frozen=True):
-    """Parameters of ``kill`` and ``start``, which return a NodeRow. Nodes are numbered from 1."""
-
-    node: int
-
-
-class GetRows(Params, frozen=True):
-    """Parameters of ``status``, which returns a list of NodeRow."""
-
-
-class GetPage(Params, frozen=True):
-    """Parameters of ``dashboard``, which returns the ``url`` of the testnet's page."""
-
-
-class Down(Params, frozen=True):
-    """Parameters of ``down``, which stops all nodes and the supervisor."""
-
-
-TESTNET_METHODS: dict[str, type[Params]] = {
-    "status": GetRows,
-    "kill": PickNode,
-    "start": PickNode,
-    "dashboard": GetPage,
-    "down": Down,
-}
 
 
 class Supervisor:
@@ -174,17 +147,17 @@ class Supervisor:
         demo = self._kill_demo() if self._plan.kill_demo else None
         while True:
             await self._poll_and_draw()
-            if demo is not None:
-                next(demo, None)
+            if demo is not None and not next(demo, False):
+                demo = None
             now_s = trio.current_time()
             swarm = [node for node in self._swarm if node.up]
-            if not swarm:
+            if not swarm and demo is None:
                 raise TestnetError(
                     "all nodes have exited",
                     why=self._swarm[0].log_tail(),
                     fix="read their logs: gossamer testnet logs",
                 )
-            if all(node.finished for node in self._nodes if node.up):
+            if demo is None and all(node.finished for node in self._nodes if node.up):
                 finished_s = finished_s or now_s
                 if _agree(swarm) or now_s - finished_s > AGREE_S_MAX:
                     return
@@ -196,19 +169,22 @@ class Supervisor:
                 )
             await trio.sleep(WATCH_EVERY_S)
 
-    def _kill_demo(self) -> Generator[None]:
+    def _kill_demo(self) -> Generator[bool]:
         """Kill the last node at 40% of the run and restart it ten seconds later. Advance this once per poll."""
         victim = self._swarm[-1]
-        while victim.status is None or victim.status.progress < KILL_AT * victim.status.steps_total:
-            yield
+        while victim.up and (
+            not victim.status or victim.status.progress <= KILL_AT * victim.status.steps_total
+        ):
+            yield True
         victim.kill()
         self._view.print_line(
-            f"killed {victim.name} (SIGKILL) at step {victim.status.step}; the others continue"
+            f"killed {victim.name} (SIGKILL) at step {victim.status.step if victim.status else 0}; the others continue"
         )
         restart_s = trio.current_time() + RESTART_AFTER_S
         while trio.current_time() < restart_s:
-            yield
-        self._restart(victim)
+            yield True
+        if not victim.up:
+            self._restart(victim)
         self._view.print_line(f"restarted {victim.name}; it resumes from its checkpoint")
 
     async def _poll_and_draw(self) -> None:
@@ -223,54 +199,75 @@ class Supervisor:
     async def _collect(self) -> FinalReport:
         """Build the report, and have one node export, evaluate and sample the merged model."""
         plan = self._plan
+        reporter = next((node for node in self._swarm if node.finished), None)
+        status = (reporter or self._swarm[0]).status
         report = build_report(
             [node.row() for node in self._nodes],
-            run_id=run_id(plan.spec).hex(),
+            run_id=run_id(plan.spec).hex() if plan.spec else status.run_id if status else "",
             seconds=trio.current_time() - self._began_s,
         )
-        reporter = next((node for node in self._swarm if node.finished), None)
-        if report.weights_hash is None or reporter is None:
+        if report.weights_hash is None or reporter is None or status is None:
             return report
         self._view.print_line("all nodes have finished; measuring and writing the model")
         async with self._showing("writing the model"):
-            exported = await reporter.ask("export", Export(path=str(export_path(plan))))
+            exported = await reporter.ask("export", Export(path=str(export_path(plan, status.run_id))))
+        if plan.spec is None:
+            logged = {node.name: node.logged() for node in self._nodes if isinstance(node, ProgramProcess)}
+            report = replace(report, logged=logged)
+        else:
+            report = await self._measured(report, reporter, plan.spec, exported["which"])
+        return replace(
+            report,
+            seconds=trio.current_time() - self._began_s,
+            exported=exported["path"],
+            exported_bytes=exported["bytes"],
+            real_run=plan.real_run,
+            estimate=plan.estimate,
+        )
+
+    async def _measured(
+        self, report: FinalReport, reporter: NodeProcess, spec: RunSpec, which: Any
+    ) -> FinalReport:
         if reporter.status is None or reporter.status.held_out_bytes != 0:
             async with self._showing("measuring its held-out loss"):
-                evaluation = await reporter.ask("evaluate", Evaluate(which=exported["which"]))
-                base = await reporter.ask("evaluate", Evaluate(which="base")) if plan.spec.lora else {}
-            report = msgspec.structs.replace(
+                evaluation = await reporter.ask("evaluate", Evaluate(which=which, by_document=True))
+                base = await reporter.ask("evaluate", Evaluate(which="base")) if spec.lora else {}
+                report = await self._with_baselines(report, evaluation)
+            report = replace(
                 with_merged_loss(report, evaluation["loss"]),
                 start_loss=base.get("loss", report.start_loss),
                 held_out_bytes=evaluation["held_out_bytes"],
                 held_out_digest=evaluation["held_out_digest"],
-                alone=[await self._with_own_loss(result) for result in report.alone],
             )
         else:
-            report = msgspec.structs.replace(report, held_out_bytes=0)
+            report = replace(report, held_out_bytes=0)
         async with self._showing("generating a sample"):
             tries = [
-                shown_text(
-                    request.prompt,
-                    await reporter.ask("sample", msgspec.structs.replace(request, which=exported["which"])),
-                )
-                for request in sample_requests(plan.spec)
+                shown_text(request.prompt, await reporter.ask("sample", replace(request, which=which)))
+                for request in sample_requests(spec)
             ]
-        return msgspec.structs.replace(
-            report,
-            seconds=trio.current_time() - self._began_s,
-            sample=best_sample(tries),
-            exported=exported["path"],
-            exported_bytes=exported["bytes"],
-            real_run=plan.real_run,
-        )
+        return replace(report, sample=best_sample(tries))
 
-    async def _with_own_loss(self, result: AloneResult) -> AloneResult:
-        """In one-byte mode, a baseline node has no merge at which it would measure its loss."""
-        node = next(node for node in self._nodes if node.name == result.name)
-        if not (self._plan.spec.one_byte and node.finished):
-            return result
-        evaluation = await node.ask("evaluate", Evaluate(which="live"))
-        return msgspec.structs.replace(result, loss=evaluation["loss"])
+    async def _with_baselines(self, report: FinalReport, swarms: dict[str, Any]) -> FinalReport:
+        """Measure the weights that each baseline would export, and compare the swarm with their mean."""
+        answers = {
+            node.name: await node.ask("evaluate", Evaluate(by_document=True))
+            for node in self._alone
+            if node.finished
+        }
+        alone = [replace(each, loss=answers.get(each.name, {}).get("loss")) for each in report.alone]
+        documents = msgspec.convert(swarms["documents"], DocumentLosses)
+        sums = [
+            e["documents"]["sums"]
+            for e in answers.values()
+            if e["held_out_digest"] == swarms["held_out_digest"]
+        ]
+        if not sums:
+            return replace(report, alone=alone)
+        comparison = compare(
+            replace(documents, sums=[*map(statistics.fmean, zip(*sums, strict=True))]), documents
+        )
+        return replace(report, alone=alone, difference=comparison.change, margin=comparison.margin)
 
     @contextlib.asynccontextmanager
     async def _showing(self, doing: str) -> AsyncIterator[None]:
@@ -289,7 +286,7 @@ class Supervisor:
             for node in self._nodes:
                 nursery.start_soon(node.stop)
         with trio.move_on_after(STOP_S_MAX):
-            while any(node.up for node in self._nodes):  # noqa: ASYNC110 - there is no event to wait for
+            while any(node.is_running for node in self._nodes):  # noqa: ASYNC110 - there is no event to wait for
                 await trio.sleep(0.05)
         for node in self._nodes:
             node.kill()
@@ -313,7 +310,7 @@ class Supervisor:
         scope.cancel()
 
     def _handlers(self) -> dict[str, Any]:
-        async def status(_: GetRows) -> list[NodeRow]:
+        async def nodes(_: NoParams) -> list[NodeRow]:
             await self._poll()
             return [node.row() for node in self._nodes]
 
@@ -333,14 +330,20 @@ class Supervisor:
             self._view.print_line(f"restarted {node.name}")
             return node.row()
 
-        async def dashboard(_: GetPage) -> dict[str, Any]:
+        async def page(_: NoParams) -> dict[str, Any]:
             return {"url": self._page_url}
 
-        async def down(_: Down) -> dict[str, Any]:
+        async def down(_: NoParams) -> dict[str, Any]:
             self._down.set()
             return {}
 
-        return {"status": status, "kill": kill, "start": start, "dashboard": dashboard, "down": down}
+        async def status(_: NoParams) -> None:
+            raise TestnetError(
+                "this is the home of a testnet's supervisor, which is no member",
+                fix=f"use the home of its founder: --home {self._swarm[0].home.data_folder}",
+            )
+
+        return {"nodes": nodes, "kill": kill, "start": start, "page": page, "down": down, "status": status}
 
     def _pick(self, number: int) -> NodeProcess:
         if not 1 <= number <= len(self._swarm):
@@ -365,6 +368,12 @@ def best_sample(texts: Sequence[str]) -> str | None:
 
 def _startup_error(node: NodeProcess) -> TestnetError:
     """Explain why ``node`` exited during startup, with its own error message if it printed one."""
+    if node.state == "never joined":
+        return TestnetError(
+            f"the program of {node.name} ended without joining a swarm",
+            why=node.log_tail(),
+            fix="wrap its loop in gossamer.Swarm, or give its trainer a SwarmCallback",
+        )
     error = final_error(node.log_file) or GossamerError(node.state, why=node.log_tail())
     fix = [error.fix or f"read its log: {node.log_file}"]
     if "ram_bytes_max" in node.settings:
@@ -384,6 +393,7 @@ def _agree(swarm: Sequence[NodeProcess]) -> bool:
     them must have measured its loss.
     """
     probe_states = [node.status.records if node.status else None for node in swarm]
+    is_custom = any(node.status and node.status.is_custom for node in swarm)
     if any(probe_states):
         states = {probes.state if probes else None for probes in probe_states}
         return None not in states and len(states) == 1
@@ -392,5 +402,5 @@ def _agree(swarm: Sequence[NodeProcess]) -> bool:
     return (
         None not in records
         and len(records) == 1
-        and any(merge is not None and merge.loss_before is not None for merge in merges)
+        and (is_custom or len(swarm) == 1 or any(merge and merge.loss_before is not None for merge in merges))
     )

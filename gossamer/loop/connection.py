@@ -112,6 +112,7 @@ class NodeConnection:
             based_on=self._based_on.hex(),
             steps=self.length or UNSET,
             data=self.data.hex(),
+            testnet=launcher.testnet.supervisor if launcher.testnet else 0,
         )
         for attempts_left in reversed(range(RESTARTS_MAX)):
             try:

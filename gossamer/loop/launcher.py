@@ -22,6 +22,7 @@ from gossamer.loop.errors import log
 from gossamer.node.daemon.control.socket import ControlError, NoDaemon, Stop, call
 from gossamer.node.home.config_file import ENVIRONMENT_PREFIX, load_config
 from gossamer.node.home.folder import SPEC_FILE, AlreadyRunning, Home
+from gossamer.node.home.testnet_member import TestnetMember, end_with_process
 from gossamer.node.model.loop_successor import succeed_loop
 from gossamer.node.params import Params
 from gossamer.node.runs.past_runs import PastRun, past_run, past_runs
@@ -42,6 +43,8 @@ STARTS_MAX = 4
 LOG_BYTES_MAX = 16 << 20
 EXIT_TAKEN = 5
 
+_testnet_runs: dict[str, int] = {}
+
 
 class NodeLauncher:
     """``where`` is an invite, a run id or a run's name. ``settings`` override config.toml. Raises GossamerError."""
@@ -56,6 +59,14 @@ class NodeLauncher:
         *,
         private: bool | None,
     ) -> None:
+        self.testnet = testnet = TestnetMember.of(os.environ)
+        if testnet is not None:
+            end_with_process(testnet.supervisor)
+            # Runs are matched by their order, because a program may name its run after the time.
+            name = f"testnet-{_testnet_runs.setdefault(where, len(_testnet_runs) + 1)}"
+            self._invite_file = Path(testnet.invites, name)
+            where = name if testnet.is_founder else _wait_for_invite(self._invite_file)
+            home, settings, private = testnet.home, {**settings, **testnet.settings}, None
         self.home = Home.locate(None if home is None else Path(home), os.environ)
         self._home_option = [] if home is None else ["--home", str(self.home.data_folder)]
         self._where = where.strip()
@@ -73,6 +84,10 @@ class NodeLauncher:
         self.log_file = self.home.logs_folder / "node.log"
         self._process: subprocess.Popen[bytes] | None = None
         self.is_named = re.fullmatch(NAME_PATTERN, self._where) is not None
+
+    @property
+    def start_over(self) -> str:
+        return f"To start over, {'add --fresh' if self.testnet else 'use a new name'}"
 
     def adapt_commands(self, text: str) -> str:
         """Make the commands that ``text`` suggests refer to this home."""
@@ -139,6 +154,15 @@ class NodeLauncher:
         """Whether anyone may join a named run, although the program has not asked for that."""
         has_chosen = self._private is False or self._config.public or self._config.allow
         return self.is_named and not (has_chosen or self.home.swarm_key_file(self.run).exists())
+
+    def leave_invite(self) -> None:
+        """Let the other members of a testnet join, if this is its founder."""
+        if self.is_named and not self._invite_file.exists():
+            self._invite_file.parent.mkdir(mode=0o700, exist_ok=True)
+            (unfinished := self._invite_file.with_suffix(".part")).write_text(
+                self.ask("invite")["invite"], "utf-8"
+            )
+            unfinished.replace(self._invite_file)
 
     def stored_spec(self) -> RunSpec | None:
         return past.spec if (past := past_run(self.home, self.run)) else None
@@ -235,6 +259,18 @@ class NodeLauncher:
         if self._process is not None:
             with contextlib.suppress(subprocess.TimeoutExpired):
                 self._process.wait(max(0.0, deadline_s - time.perf_counter()))
+
+
+def _wait_for_invite(file: Path) -> str:
+    deadline_s = time.perf_counter() + START_S
+    while not file.exists():
+        if time.perf_counter() > deadline_s:
+            raise GossamerError(
+                f"the testnet's first member has started no run within {START_S:.0f} s",
+                fix="read its log: gossamer testnet logs 1",
+            )
+        time.sleep(POLL_S)
+    return file.read_text("utf-8")
 
 
 def _in_thread[T](work: Callable[..., T], *arguments: object) -> T:

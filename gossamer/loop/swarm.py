@@ -212,7 +212,7 @@ class Swarm:
                 " To close it, pass private=True, and send the other members a new invite"
             )
         if self._launcher.is_named and self.step:
-            log.info("resuming this home's run of that name, with its weights. To start over, use a new name")
+            log.info("resuming this home's run of that name, with its weights. %s", self._launcher.start_over)
         elif self.step and not self._data:
             log.info(
                 "the run is under way, so a loop that counts from 0 instead of swarm.step outlasts the others"
@@ -225,7 +225,9 @@ class Swarm:
     def _announce_wait(self) -> None:
         """Show the invite, because a program that waits for members cannot."""
         launcher = self._launcher
-        if launcher.is_named and launcher.wait_for > 1 and not launcher.ask("status")["step"]:
+        if launcher.testnet is not None:
+            launcher.leave_invite()
+        elif launcher.is_named and launcher.wait_for > 1 and not launcher.ask("status")["step"]:
             answer = self._ask_invite()
             how = (
                 "its invite is secret; get it with: gossamer invite" if answer["secret"] else answer["invite"]
@@ -260,7 +262,7 @@ class Swarm:
                 " model has the run's weights. To train on, give it more steps than the other members have taken, as"
                 " with a trainer's max_steps%s",
                 f"{member.step:,}",
-                ". To start over, use a new name" if self._launcher.is_named else "",
+                f". {self._launcher.start_over}" if self._launcher.is_named else "",
             )
         with as_swarm_error(self._launcher.adapt_commands):
             member.leave(max(0.0, float(self.exit_wait_s)))

@@ -267,7 +267,9 @@ class NodeHandlers(ContactHandlers):
         )
         if which in ("anchor", "best") and request.bytes_max is None:
             await self._results.record(weights)
-        return evaluation_reply(losses, self._model.facts, request.bytes_max, which, behind)
+        reply = evaluation_reply(losses, self._model.facts, request.bytes_max, which, behind)
+        documents = DocumentLosses(losses.sums, losses.counts, losses.overlap)
+        return reply | {"documents": documents} if request.by_document else reply
 
     async def score(self, request: Score) -> list[ScoreRow]:
         command = ScoreSample(await in_thread(Sample.read, Path(request.path)), request.context)

@@ -12,6 +12,7 @@ from gossamer.common.errors import GossamerError
 from gossamer.node.daemon.control.socket import Attach
 from gossamer.node.daemon.monitoring.progress_log import progress_text
 from gossamer.node.home.folder import AlreadyRunning
+from gossamer.node.home.testnet_member import end_with_process
 from gossamer.node.progress.pause import check_trains
 from gossamer.node.status import NodeStatus
 from gossamer.node.trainer.channel import Channel, ChannelListener
@@ -66,6 +67,9 @@ class ProgramGateway:
                 fix='give this program a home of its own: gossamer.Swarm(..., home="PATH")',
             )
         self._pid = request.pid
+        if request.testnet:
+            self._sessions.stops_node = False
+            end_with_process(request.testnet)
         listener = ChannelListener()
         self._nursery.start_soon(self._serve, listener, request)
         return {"port": listener.port, "token": listener.token.hex(), "peer": self._peer}

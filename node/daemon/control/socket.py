@@ -152,6 +152,8 @@ class Evaluate(Params, frozen=True):
     which: Literal["anchor", "live", "best", "base"] | None = None
     """None means the same as in ``Chat``."""
     bytes_max: Annotated[int, Meta(ge=1)] | None = None
+    by_document: bool = False
+    """Whether to add ``documents``, with the ``sums`` and ``counts`` of their losses."""
 
 
 class Score(Params, frozen=True):
@@ -231,6 +233,8 @@ class Attach(Params, frozen=True):
     """The program's length, if it has stated one."""
     data: Annotated[str, Meta(pattern=r"^([0-9a-f]{64})?\Z")] = ""
     """A digest of the program's data, if it divides its epochs with members that have the same."""
+    testnet: Annotated[int, Meta(ge=0)] = 0
+    """The process of the testnet that runs the program. The node then stays for as long as that does."""
 
 
 METHODS: Mapping[str, type[Params]] = {

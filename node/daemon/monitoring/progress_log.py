@@ -117,7 +117,7 @@ class RunSummary:
         before, after = (
             ((result.last_run or result).loss_before, result.loss_after) if result else (None, None)
         )
-        done = [f"{pluralize(min(status.step, status.steps_total), 'step')} here"]
+        done = [f"{pluralize(min(status.earlier_steps + status.step, status.steps_total), 'step')} here"]
         done += [] if merge is None else [pluralize(merge.height, "merge")]
         rows = [("finished", f'the run "{status.run_name}" is complete: {", ".join(done)}')]
         rows += [

@@ -324,7 +324,6 @@ def test_unresponsive_node_is_reported_with_its_pid(gossamer: Gossamer, home: Ho
         (["run", "--part", "5/4"], ExitCode.CONFIG, "--part"),
         (["config", "check", "absent.toml"], ExitCode.CONFIG, "absent.toml"),
         (["keys", "show"], ExitCode.CONFIG, "gossamer init"),
-        (["testnet", "up", "-n", "2", "--alone", "3"], ExitCode.USAGE, "--alone cannot exceed"),
         (["testnet", "logs"], ExitCode.FAILED, "gossamer testnet up"),
         (["help", "everything"], ExitCode.USAGE, "exit-codes"),
     ],

@@ -5,7 +5,7 @@ import json
 import pytest
 
 from gossamer.cli.main import main
-from gossamer.cli.testnet.folder import prepare_nodes
+from gossamer.cli.testnet.members import prepare_nodes
 from gossamer.node.home.config import ConfigError
 from gossamer.node.home.config_file import load_config
 from gossamer.node.home.folder import Home

@@ -4,7 +4,7 @@ from unittest.mock import patch
 
 from gossamer.cli.exit_codes import ExitCode
 from gossamer.cli.main import main
-from gossamer.cli.testnet.folder import LaunchPlan
+from gossamer.cli.testnet.plan import LaunchPlan
 
 
 def launch_plan(folder, *options):

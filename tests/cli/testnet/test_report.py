@@ -1,6 +1,5 @@
 """A testnet's views, report and folder, tested with canned statuses. tests/process uses real processes."""
 
-import dataclasses
 import io
 import json
 import os
@@ -8,7 +7,7 @@ import subprocess
 import sys
 from pathlib import Path
 from types import SimpleNamespace
-from unittest.mock import Mock
+from unittest.mock import Mock, patch
 
 import msgspec
 import pytest
@@ -18,16 +17,11 @@ from gossamer.cli.common import CommandContext
 from gossamer.cli.exit_codes import ExitCode
 from gossamer.cli.main import main
 from gossamer.cli.testnet.commands import _ask, _detach, _wait_until
-from gossamer.cli.testnet.folder import (
-    LaunchPlan,
-    TestnetError,
-    claim_folder,
-    prepare_nodes,
-    purge,
-    supervisor_home,
-)
+from gossamer.cli.testnet.folder import TestnetError, purge, supervisor_home
 from gossamer.cli.testnet.live_view import LiveView, NodeRow, PlainView, row_line, time_left, view_for
+from gossamer.cli.testnet.members import claim_folder, prepare_nodes
 from gossamer.cli.testnet.node_process import SAMPLE_EVERY_S, StallDetector, free_ports
+from gossamer.cli.testnet.plan import LaunchPlan
 from gossamer.cli.testnet.preparing import _spec_from_file
 from gossamer.cli.testnet.report import (
     FinalReport,
@@ -39,12 +33,15 @@ from gossamer.cli.testnet.report import (
 )
 from gossamer.cli.testnet.supervisor import best_sample, sample_requests
 from gossamer.common.errors import GossamerError
+from gossamer.loop.launcher import NodeLauncher
 from gossamer.node.daemon.control.socket import NoDaemon
+from gossamer.node.home.config import NodeConfig
 from gossamer.node.home.folder import Home
+from gossamer.node.home.testnet_member import TestnetMember
 from gossamer.node.model.chat_request import Sample
 from gossamer.node.status import NodeStatus
 from gossamer.training.spec.models import HuggingFaceSpec
-from gossamer.training.spec.run_spec import RunSpec, spec_as_toml
+from gossamer.training.spec.run_spec import RunSpec, load_run_spec, spec_as_toml
 from gossamer.training.spec.sections import JsonlDataSpec, TextDataSpec
 from tests.cli.fake_node import MERGE, status_of
 
@@ -152,16 +149,23 @@ def test_equal_weights_are_reported_with_the_gain() -> None:
     assert report.weights_agree
     assert report.merged_loss == 2.25
     assert [node.loss_before for node in report.nodes] == [2.5, 2.6, 2.7]
-    assert report.alone[0].loss == 2.375
     text = drawn(
         report_view(
             msgspec.structs.replace(
-                report, sample="[bold]def\x1b[2J \u06cc\u200c\u062e", exported="m", exported_bytes=9
+                report,
+                difference=-0.125,
+                margin=0.25,
+                estimate="gossamer sim compare",
+                sample="[bold]def\x1b[2J \u06cc\u200c\u062e",
+                exported="m",
+                exported_bytes=9,
             )
         )
     )
     for part in (
-        "0.1250 below the node alone",
+        "0.1250 below that of one machine (95% interval -0.3750 to +0.1250), which may be noise",
+        "share this machine's cores",
+        "gossamer sim compare",
         "3 of 3 nodes hold the same weights",
         "cd" * 32,
         "[bold]def\N{REPLACEMENT CHARACTER}[2J",
@@ -235,26 +239,46 @@ def test_state_change_counts_as_activity() -> None:
     assert detector.idle_s(502.0) == 1.0
 
 
-def test_shared_losses_are_measured_once(tmp_path: Path) -> None:
-    for alone in (0, 2):
-        scratch = plan(tmp_path / f"scratch-{alone}", nodes=3, alone=alone)
-        assert not any("start" in node.measure for nodes in prepare_nodes(scratch) for node in nodes)
-        spec = msgspec.structs.replace(scratch.spec, init="shared", start="ab" * 32)
-        swarm, baseline = prepare_nodes(
-            dataclasses.replace(plan(tmp_path / str(alone), nodes=3, alone=alone), spec=spec)
+def test_only_the_first_node_and_the_baselines_measure_all_losses(tmp_path: Path) -> None:
+    swarm, baselines = prepare_nodes(plan(tmp_path, nodes=2, alone=1))
+    measured = [tuple(node.measure) for node in (*swarm, *baselines)]
+    assert measured == [NodeConfig().measure, ("own",), NodeConfig().measure]
+    assert load_run_spec(tmp_path / "alone-1.toml") == msgspec.structs.replace(SPEC, name="demo.alone-1")
+
+
+def test_programs_get_their_own_homes_and_stay_on_this_machine(tmp_path: Path) -> None:
+    swarm, baselines = prepare_nodes(plan(tmp_path, spec=None, program=("python", "train.py"), alone=1))
+    first, second, alone = (TestnetMember.of(node.environment()) for node in (*swarm, *baselines))
+    assert [each.is_founder for each in (first, second, alone)] == [True, False, True]
+    assert first.invites == second.invites != alone.invites
+    assert [each.settings["wait_for"] for each in (first, second, alone)] == ["2", "2", "0"]
+    with patch.dict(os.environ, swarm[0].environment()):
+        launcher = NodeLauncher(
+            "gossamer:join/1/real", "elsewhere", {"public": True, "lan": True}, private=False
         )
-        measured = [loss for node in (*swarm, *baseline) for loss in node.measure]
-        assert measured.count("start") == 1
-        assert measured.count("own") == 3 + alone
-        assert "merged" not in measured
-        assert [node.name for node in (*swarm, *baseline) if "curve" in node.measure] == ["node-1"]
+    assert (launcher.home, launcher.is_named) == (swarm[0].home, True)
+    assert not (launcher._config.public or launcher._config.lan or launcher._config.upnp)
+    assert all("127.0.0.1" in address for address in launcher._config.listen)
 
 
-def test_each_node_gets_its_part_of_the_data(tmp_path: Path) -> None:
+@pytest.mark.parametrize(
+    ("arguments", "reason"),
+    [
+        (["--steps", "5", "--", sys.executable], "--steps cannot describe"),
+        (["--", "./none"], "no command ./none"),
+    ],
+)
+def test_program_that_cannot_run_is_refused(tmp_path: Path, capsys, arguments, reason) -> None:
+    assert main(["testnet", "up", "--dir", str(tmp_path), *arguments])
+    assert reason in capsys.readouterr().err
+
+
+def test_each_node_gets_its_part_of_the_data_and_the_baseline_all(tmp_path: Path) -> None:
     swarm, alone = prepare_nodes(plan(tmp_path, nodes=2, alone=1, data=Path("/srv/texts")))
     commands = [" ".join(node.command([])) for node in (*swarm, *alone)]
     assert all("--data /srv/texts" in command for command in commands)
-    assert ["--part 1/2" in command for command in commands] == [True, False, True]
+    assert ["--part 1/2" in command for command in commands] == [True, False, False]
+    assert "--part" not in commands[2]
 
 
 def test_different_weights_are_a_failure() -> None:

@@ -9,11 +9,14 @@ import trio
 from rich.console import Console
 
 from gossamer.cli.exit_codes import ExitCode, exit_code_of
-from gossamer.cli.testnet.folder import LaunchPlan, TestnetError, lock_folder, prepare_nodes
+from gossamer.cli.testnet.folder import TestnetError, lock_folder
 from gossamer.cli.testnet.live_view import PlainView
+from gossamer.cli.testnet.members import prepare_nodes
+from gossamer.cli.testnet.methods import PickNode
 from gossamer.cli.testnet.node_process import NodeProcess
+from gossamer.cli.testnet.plan import LaunchPlan
 from gossamer.cli.testnet.report import build_report
-from gossamer.cli.testnet.supervisor import STALL_S_MAX, STARTUP_S_MAX, PickNode, Supervisor
+from gossamer.cli.testnet.supervisor import STALL_S_MAX, STARTUP_S_MAX, Supervisor
 from gossamer.node.home.folder import AlreadyRunning
 from gossamer.training.spec.run_spec import RunSpec
 from tests.bare import async_returning
@@ -36,7 +39,7 @@ class RecordingView(PlainView):
 def supervisor(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Supervisor:
     """A supervisor of two fake nodes."""
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr("gossamer.cli.testnet.folder.NodeProcess", FakeProcess)
+    monkeypatch.setattr("gossamer.cli.testnet.members.NodeProcess", FakeProcess)
     folder = tmp_path / "mine"
     folder.mkdir()
     plan = LaunchPlan(folder, RunSpec(name="demo"), 2, 0, keep=False, kill_demo=False, fresh=False)

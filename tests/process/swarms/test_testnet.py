@@ -3,6 +3,7 @@
 import contextlib
 import os
 import signal
+import sys
 import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
@@ -95,8 +96,9 @@ def test_two_nodes_and_one_alone_end_with_one_model(tmp_path: Path, spec_file: P
         assert 0 < node.loss_before < 5
     assert max(node.steps for node in report.nodes) >= STEPS
     (alone,) = report.alone
-    assert (alone.part, alone.steps) == ("1/2", STEPS)
-    assert alone.loss is not None
+    assert (alone.part, alone.steps) == ("", STEPS)
+    assert report.difference == pytest.approx(report.merged_loss - alone.loss)
+    assert report.margin > 0
     assert len(report.sample) > 100
 
     # The exported model loads with safetensors alone.
@@ -137,6 +139,20 @@ def test_a_job_is_rehearsed_up_to_its_export(tmp_path: Path, options: str, weigh
     assert load_file(Path(report.exported) / weights)
     assert options in report.real_run
     assert ran.stderr.rstrip().endswith(report.real_run)
+
+
+def test_own_program_survives_a_killed_member(tmp_path: Path) -> None:
+    program = [sys.executable, Path(__file__).parents[3] / "examples" / "own_loop.py"]
+    ran = gossamer("testnet", "up", "-n", "3", "--kill-demo", "--dir", tmp_path, "--json", "--", *program)
+    assert ran.returncode == ExitCode.OK, ran.stderr
+    report = msgspec.json.decode(ran.stdout, type=FinalReport)
+    assert [(node.state, node.restarts) for node in report.nodes] == [
+        ("finished", count) for count in (0, 0, 1)
+    ]
+    assert {node.weights_hash for node in report.nodes} == {report.weights_hash}
+    assert report.logged["node-1"]["loss"] < 1
+    assert "0.weight" in load_file(report.exported)
+    assert not any(is_up(Home.at(tmp_path / node.name)) for node in report.nodes)
 
 
 @contextlib.contextmanager

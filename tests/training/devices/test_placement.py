@@ -7,7 +7,8 @@ from collections import Counter
 import psutil
 import pytest
 
-from gossamer.cli.testnet.folder import LaunchPlan, prepare_nodes
+from gossamer.cli.testnet.members import prepare_nodes
+from gossamer.cli.testnet.plan import LaunchPlan
 from gossamer.common.errors import GossamerError
 from gossamer.node.base.execution_plan import plan_execution
 from gossamer.node.home.config_file import load_config

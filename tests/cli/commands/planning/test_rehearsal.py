@@ -12,7 +12,7 @@ from gossamer.cli.common import command
 from gossamer.cli.exit_codes import ExitCode
 from gossamer.cli.inputs.new_run_options import NewRunOptions
 from gossamer.cli.testnet import preparing
-from gossamer.cli.testnet.folder import prepare_nodes
+from gossamer.cli.testnet.members import prepare_nodes
 from gossamer.node.planning import new_run, shared_machine
 from gossamer.node.shared_data.origins import origin_of
 from gossamer.p2p.identity.keys import Identity
@@ -93,6 +93,19 @@ def test_first_node_is_the_steward_of_a_public_rehearsal():
     swarm, _ = prepare_nodes(plan)
     assert plan.spec.stewards == (Identity.load(swarm[0].home.identity_file).peer,)
     assert launch_plan(SWARM, *INPUTS, "--public", "--alone", 1).spec == plan.spec
+
+
+@pytest.mark.parametrize("inputs", [INPUTS, ()])
+def test_first_node_is_the_founder_of_a_private_testnet(inputs):
+    plan = launch_plan(SWARM, *inputs, "--steps", 30)
+    swarm, _ = prepare_nodes(plan)
+    assert plan.spec.founder == Identity.load(swarm[0].home.identity_file).peer
+
+
+def test_baseline_reads_as_many_epochs_as_the_whole_swarm():
+    Path("text.txt").write_text("".join(f"line {number}\n" for number in range(30_000)))
+    plan = launch_plan(SWARM, "-n", 2, "--alone", 1, "--data", "text.txt", "--epochs", 2)
+    assert plan.alone_spec.train.steps == pytest.approx(2 * plan.spec.train.steps, rel=0.05)
 
 
 def test_all_nodes_find_the_sources_of_a_mixture():

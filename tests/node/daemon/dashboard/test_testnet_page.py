@@ -6,7 +6,7 @@ from typing import Any
 import pytest
 
 from gossamer.cli.testnet.dashboard import SwarmDashboard
-from gossamer.cli.testnet.folder import LaunchPlan
+from gossamer.cli.testnet.plan import LaunchPlan
 from gossamer.node.daemon.dashboard.scene import scene_of
 from gossamer.node.model.chat_request import Sample
 from gossamer.node.params import Params
