@@ -6,7 +6,7 @@ from collections.abc import Callable, Mapping
 from functools import partial
 from typing import Any
 
-from gossamer.loop.callback import IN_STEPS, BaseCallback, deepspeed_error, unsupported, xla_error
+from gossamer.loop.callbacks.base import IN_STEPS, BaseCallback, deepspeed_error, unsupported, xla_error
 from gossamer.loop.errors import log
 
 try:

@@ -12,7 +12,7 @@ from accelerate import skip_first_batches
 from packaging.specifiers import SpecifierSet
 from transformers import Trainer, TrainerCallback, __version__
 
-from gossamer.loop.callback import IN_STEPS, BaseCallback, deepspeed_error, unsupported, xla_error
+from gossamer.loop.callbacks.base import IN_STEPS, BaseCallback, deepspeed_error, unsupported, xla_error
 from gossamer.loop.errors import SwarmError, log
 
 __all__ = ["SwarmCallback"]

@@ -49,7 +49,7 @@ def up(
     program: Annotated[
         list[str] | None,
         typer.Argument(
-            metavar="[-- PROGRAM...]", help="A command that uses gossamer.Swarm, to run as every member."
+            metavar="PROGRAM...", help="After --, a command that uses gossamer.Swarm, to run as every member."
         ),
     ] = None,
     *,

@@ -14,7 +14,7 @@ from msgspec import UNSET
 from torch import Tensor
 
 from gossamer.common.errors import GossamerError
-from gossamer.loop.division import longest_stride
+from gossamer.loop.callbacks.division import longest_stride
 from gossamer.loop.errors import describe, log
 from gossamer.loop.launcher import NodeLauncher
 from gossamer.loop.logged import LoggedValues

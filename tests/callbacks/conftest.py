@@ -3,7 +3,7 @@ import gc
 import pytest
 import torch
 
-from gossamer.loop import callback
+from gossamer.loop.callbacks import base
 from gossamer.loop.errors import log
 from gossamer.loop.schedulers import Schedulers
 from gossamer.loop.steps import StepWatcher, unwrap_optimizer
@@ -61,7 +61,7 @@ def swarm(monkeypatch):
         def stats(self):
             return {"merges": 7, "peers": len(self.peers), "bytes_sent": 2**40 + 1, "bytes_received": 9}
 
-    monkeypatch.setattr(callback, "Swarm", FakeSwarm)
+    monkeypatch.setattr(base, "Swarm", FakeSwarm)
     return FakeSwarm
 
 

@@ -3,7 +3,7 @@
 import pytest
 from torch.utils.data import DataLoader
 
-from gossamer.loop.reseeding import reseed
+from gossamer.loop.callbacks.reseeding import reseed
 
 
 class InOrder(list):

@@ -18,7 +18,7 @@ from gossamer.cli.checks.finding import Finding
 from gossamer.cli.exit_codes import ExitCode
 from gossamer.cli.main import app
 from gossamer.node.daemon.control.socket import METHODS
-from gossamer.node.daemon.monitoring import metrics
+from gossamer.node.daemon.monitoring import metrics, series
 from gossamer.node.home.config import NodeConfig
 from gossamer.node.status import LogStatus, LogVerification, MergePreview, MergeReport, NodeStatus
 from gossamer.training.spec.run_spec import RunSpec, parse_run_spec, run_id
@@ -64,7 +64,9 @@ def offered() -> dict[str, Any]:
         "run spec": keys(RunSpec),
         "json": {command: keys(answer) for command, answer in ANSWERS.items()},
         "control socket": {method: keys(params) for method, params in METHODS.items()},
-        "metrics": dict.fromkeys(re.findall(r'"(gossamer_\w+)"', getsource(metrics)), True),
+        "metrics": dict.fromkeys(
+            re.findall(r'"(gossamer_\w+)"', getsource(series) + getsource(metrics)), True
+        ),
         "exit codes": {code.name: code.value for code in ExitCode},
         "run ids": {toml: run_id(parse_run_spec(toml)).hex() for toml in SPECS},
         "python": dict(python_signatures()),

@@ -7,8 +7,8 @@ import torch
 from msgspec.structs import replace
 from torch.utils.data import DataLoader, SubsetRandomSampler
 
-from gossamer.loop.data_digest import data_digest
-from gossamer.loop.division import Division
+from gossamer.loop.callbacks.data_digest import data_digest
+from gossamer.loop.callbacks.division import Division
 from gossamer.node.trainer.protocol import DataHolder
 
 STEPS = 1000

@@ -243,7 +243,8 @@ def test_only_the_first_node_and_the_baselines_measure_all_losses(tmp_path: Path
     swarm, baselines = prepare_nodes(plan(tmp_path, nodes=2, alone=1))
     measured = [tuple(node.measure) for node in (*swarm, *baselines)]
     assert measured == [NodeConfig().measure, ("own",), NodeConfig().measure]
-    assert load_run_spec(tmp_path / "alone-1.toml") == msgspec.structs.replace(SPEC, name="demo.alone-1")
+    own, swarms = (load_run_spec(tmp_path / name) for name in ("alone-1.toml", "run.toml"))
+    assert own == msgspec.structs.replace(swarms, name="demo.alone-1")
 
 
 def test_programs_get_their_own_homes_and_stay_on_this_machine(tmp_path: Path) -> None:

@@ -8,11 +8,11 @@ import torch.distributed as dist
 from torch import nn
 
 from gossamer.common.formatting import pluralize
-from gossamer.loop.data_digest import data_digest
-from gossamer.loop.division import Division
+from gossamer.loop.callbacks.data_digest import data_digest
+from gossamer.loop.callbacks.division import Division
+from gossamer.loop.callbacks.reseeding import keep_order, reseed, set_order
 from gossamer.loop.errors import SwarmError, log
 from gossamer.loop.meaning import vocabulary_of
-from gossamer.loop.reseeding import keep_order, reseed, set_order
 from gossamer.loop.swarm import STEPS_MAX, Swarm
 
 IN_STEPS = "the length is given in steps, and not in epochs"

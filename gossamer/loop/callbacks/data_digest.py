@@ -10,7 +10,7 @@ import numpy as np
 import torch
 from blake3 import blake3
 
-from gossamer.loop.reseeding import parts_of
+from gossamer.loop.callbacks.reseeding import parts_of
 
 EXAMPLES = 64
 SELECTING = ("indices", "weights", "rank")

@@ -1,0 +1,1 @@
+"""What the callbacks for transformers and Lightning are made of."""
