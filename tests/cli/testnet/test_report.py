@@ -258,7 +258,7 @@ def test_programs_get_their_own_homes_and_stay_on_this_machine(tmp_path: Path) -
             "gossamer:join/1/real", "elsewhere", {"public": True, "lan": True}, private=False
         )
     assert (launcher.home, launcher.is_named) == (swarm[0].home, True)
-    assert not (launcher._config.public or launcher._config.lan or launcher._config.upnp)
+    assert (launcher._config.public, launcher._config.lan, launcher._config.upnp) == (False, False, False)
     assert all("127.0.0.1" in address for address in launcher._config.listen)
 
 
