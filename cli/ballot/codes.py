@@ -2,6 +2,8 @@
 
 A code is MARKER and Base32. Other characters are skipped, so a messenger may wrap, quote or escape it. Its bytes are
 a header, one byte for each question from the voter's first on, the corrections, and a CRC-32 of all that.
+Long corrections are divided among several codes with the same votes. Joined, they are separated by NUL, and each
+question has the same number of them.
 """
 
 import base64
@@ -18,6 +20,8 @@ UNANSWERED, FIRST, SECOND, TIE, NEITHER = CHOICES = range(5)
 
 _HEADER = struct.Struct(">5s5sIHHI")
 """The ballot, the voter, the revision, the first question, the number of questions and the size of the corrections."""
+_PART = struct.Struct(">xHH")
+"""After the byte 255, which begins no text: the number of this piece of the corrections, and how many there are."""
 _CHECK_BYTES = 4
 _MARKER = re.compile(r"[\W_]{0,16}".join(MARKER), re.IGNORECASE)
 _SKIPPED = re.compile("[^A-Z2-7]+")
@@ -28,7 +32,6 @@ class Choice(NamedTuple):
     content: int
     is_swapped: bool
     """True if the second answer was shown first."""
-    correction: str = ""
 
 
 class Code(NamedTuple):
@@ -38,6 +41,9 @@ class Code(NamedTuple):
     """It rises with each of the voter's changes."""
     start: int
     choices: tuple[Choice, ...]
+    parts: int
+    part: int
+    corrections: bytes
 
 
 class Found(NamedTuple):
@@ -53,8 +59,11 @@ def codes_in(text: str) -> Iterator[Found]:
     for match, following in pairwise([*_MARKER.finditer(text), None]):
         assert match is not None
         line, counted = line + text.count("\n", counted, match.start()), match.start()
-        letters = _SKIPPED.sub("", text[match.end() : following.start() if following else None])
-        yield Found(line, letters, _decoded(letters))
+        rest = text[match.end() : following.start() if following else None]
+        found = [Found(line, each := _SKIPPED.sub("", rest), _decoded(each))]
+        if isinstance(found[0].code, str):  # It may be in lower case, which is otherwise that of markup.
+            found.append(Found(line, each := _SKIPPED.sub("", rest.upper()), _decoded(each)))
+        yield found[-1] if isinstance(found[-1].code, Code) else found[0]
 
 
 def sender_of(letters: str) -> str:
@@ -71,15 +80,13 @@ def _decoded(letters: str) -> Code | str:
         return "its end is missing, or some letters were changed"
     if zlib.crc32(data[:end]) != int.from_bytes(data[end:]):
         return "some letters were changed or are missing"
-    values, texts = data[_HEADER.size : end - size], data[end - size : end].decode(errors="replace")
-    corrections = texts.split("\0") if size else [""] * count
-    if len(corrections) != count or any(each >= 2 * len(CHOICES) ** 2 for each in values):
+    values, texts, part, parts = data[_HEADER.size : end - size], data[end - size : end], 0, 1
+    if texts[:1] == b"\xff" and size >= _PART.size:
+        (part, parts), texts = _PART.unpack_from(texts), texts[_PART.size :]
+    if part >= parts or (texts and not count) or any(each >= 2 * len(CHOICES) ** 2 for each in values):
         return "it was not written by a ballot's page"
-    choices = (
-        Choice(*divmod(value // 2, len(CHOICES)), is_swapped=bool(value % 2), correction=text.strip())
-        for value, text in zip(values, corrections, strict=True)
-    )
-    return Code(ballot.hex(), voter.hex(), revision, start, tuple(choices))
+    choices = (Choice(*divmod(value // 2, len(CHOICES)), is_swapped=bool(value % 2)) for value in values)
+    return Code(ballot.hex(), voter.hex(), revision, start, tuple(choices), parts, part, texts)
 
 
 def _bytes(letters: str, count: int) -> bytes:

@@ -10,6 +10,7 @@ import typer
 from rich.markup import escape
 
 from gossamer.cli.common import CommandContext, command, parse_path, path_option
+from gossamer.cli.inputs.data_options import ColumnsOption
 from gossamer.cli.inputs.run_ids import StoredRun, find_run
 from gossamer.cli.inputs.weights import DEFAULT_HELP, WEIGHTS_HELP, WeightsChoice, weights_kind
 from gossamer.cli.views.model_text import model_text
@@ -17,6 +18,7 @@ from gossamer.common.errors import GossamerError
 from gossamer.common.formatting import pluralize
 from gossamer.common.system import shell
 from gossamer.node.result.votes import NOTE_CHARACTERS_MAX
+from gossamer.training.data.parsing.columns import NO_COLUMNS, Columns
 
 if TYPE_CHECKING:
     from gossamer.node.runs.past_runs import PastRun
@@ -72,9 +74,10 @@ def new(
         path_option(
             "--questions",
             "FILE",
-            help="One question on each line, or a table with the column 'question'. Defaults to the run's --question.",
+            help="One question on each line, or records as for --data. Defaults to the run's --question.",
         ),
     ] = None,
+    columns: ColumnsOption = None,
     words: Annotated[
         Path | None, path_option("--words", "FILE", help="Your translation of `gossamer ballot words`.")
     ] = None,
@@ -82,9 +85,10 @@ def new(
     contact: Annotated[str, typer.Option("--contact", metavar="TEXT", help="Where to send the votes.")] = "",
     models: Models,
 ) -> None:
-    """Write a page on which speakers choose between the answers of two models, offline and on any phone.
+    """Write a page on which speakers choose between the answers of two models.
 
-    Only this home knows which answer is whose, so count the votes here.
+    Send voters a link to it, because some phones cannot open the file. Only this home knows which answer is
+    whose, so count the votes here.
     """
     from gossamer.cli.ballot import answers, ballots, inputs, page
     from gossamer.node.model.chat_request import AnswerAll
@@ -94,9 +98,13 @@ def new(
     _check_is_new(out, ".html", ".htm")
     shown = page.words_of(inputs.read_text(words) if words else "")
     shown |= {name: text for name, text in (("purpose", purpose), ("contact", contact)) if text}
+    if words and (english := page.untranslated(shown)):
+        common.warn(
+            f"warning  these words are still English: {', '.join(english)}; `gossamer ballot words` has all"
+        )
     home, earlier = common.home, ballots.kept_ballots(common.home)
     run = find_run(home, models.run) if models.run else last_stored_run(home)
-    asked = _questions(common, questions, run)
+    asked = _questions(common, questions, columns, run)
     run, names = (None, (models.names[0], models.names[1])) if models.names else (run, RUN_MODELS)
     common.show_log(brief=True)
     with common.activity("preparing the answers"):
@@ -116,10 +124,14 @@ def new(
     _write(out, page.page_of(ballot, shown))
     text = f"ballot   {ballot.id}: {pluralize(len(asked), 'question')}, answered by {' and '.join(names)}, in {out}"
     common.print({"ballot": ballot.id, "path": str(out), "questions": len(asked)}, escape(text))
-    common.hint("next     send it, or a link to it, and save the replies: gossamer ballot count FILE...")
+    common.hint(
+        "next     put it on a web host, send the link, and save the replies: gossamer ballot count FILE..."
+    )
 
 
-def _questions(common: CommandContext, file: Path | None, run: PastRun | None) -> list[str]:
+def _questions(
+    common: CommandContext, file: Path | None, columns: Columns | None, run: PastRun | None
+) -> list[str]:
     from gossamer.cli.ballot.inputs import read_questions
     from gossamer.training.data.read_report import ReadReport
 
@@ -127,7 +139,7 @@ def _questions(common: CommandContext, file: Path | None, run: PastRun | None) -
         if not (run and run.spec.questions):
             raise typer.BadParameter("there is no run with a --question: pass --questions FILE")
         return list(dict.fromkeys(run.spec.questions))
-    questions = read_questions(file, report := ReadReport())
+    questions = read_questions(file, report := ReadReport(), columns or NO_COLUMNS)
     for remark in (f'the first question is "{model_text(questions[0][:200])}"', *report.remarks()):
         common.hint(f"read     {remark}")
     return questions
@@ -152,7 +164,7 @@ def count(
     files: Annotated[
         list[Path],
         typer.Argument(
-            metavar="FILES...", help="Saved chats, voters' files, or folders of them.", parser=parse_path
+            metavar="FILES...", help="Saved chats and mail, zip files, or folders.", parser=parse_path
         ),
     ],
     ballot: Annotated[
@@ -171,19 +183,22 @@ def count(
 ) -> None:
     """Count a ballot's votes, and state them in the run's result and model card.
 
-    Pass all files each time. Only each voter's latest votes count, and a count replaces the one before.
+    Pass all files each time. Only each voter's latest votes and corrections count, and a count replaces the one before.
     """
-    from gossamer.cli.ballot import ballots, counting, inputs
+    from gossamer.cli.ballot import ballots, counting
+    from gossamer.cli.ballot.replies import Replies
     from gossamer.cli.ballot.tally import Tally
 
     if len(note) > NOTE_CHARACTERS_MAX:
         raise typer.BadParameter(f"--note has over {NOTE_CHARACTERS_MAX} characters: shorten it")
     if corrections:
         _check_is_new(corrections, ".jsonl")
-    known, (found, unread) = ballots.kept_ballots(common.home), inputs.read_codes(files)
-    tally = Tally.of(counting.chosen(known, ballot, found), found, {each.id for each in known})
-    tally.left_out[:0] = unread
-    counting.show(common, tally, vote := tally.vote(" ".join(note.split())))
+    known, replies = ballots.kept_ballots(common.home), Replies.read(files)
+    tally = Tally.of(
+        counting.chosen(known, ballot, replies.found), replies.found, {each.id for each in known}
+    )
+    tally.left_out += replies.unread
+    counting.show(common, tally, vote := tally.vote(" ".join(note.split())), replies.without_code)
     if (pairs := tally.corrections()) and corrections:
         corrected = sorted({*tally.ballot.corrected, *(question for question, _ in pairs)})
         ballots.keep(common.home, msgspec.structs.replace(tally.ballot, corrected=corrected))

@@ -37,7 +37,8 @@ def chosen(known: Sequence[Ballot], name: str, found: Sequence[tuple[str, Found]
     return next((each for each in named if each.id in voted), named[0])
 
 
-def show(common: CommandContext, tally: Tally, vote: Vote | None) -> None:
+def show(common: CommandContext, tally: Tally, vote: Vote | None, without_code: list[str]) -> None:
+    left_out = [*tally.left_out, *((name, "it has no code") for name in without_code)]
     result = {
         "ballot": tally.ballot.id,
         "models": tally.ballot.models,
@@ -48,14 +49,17 @@ def show(common: CommandContext, tally: Tally, vote: Vote | None) -> None:
         },
         "repeats": tally.repeats,
         "corrections": len(tally.corrections()),
-        "left_out": [{"where": where, "why": why} for where, why in tally.left_out],
+        "left_out": [{"where": where, "why": why} for where, why in left_out],
     }
     common.print(
-        result, escape(model_text("\n".join(f"{label:<8} {text}" for label, text in _rows(tally, vote))))
+        result,
+        escape(
+            model_text("\n".join(f"{label:<8} {text}" for label, text in _rows(tally, vote, without_code)))
+        ),
     )
 
 
-def _rows(tally: Tally, vote: Vote | None) -> Iterator[tuple[str, str]]:
+def _rows(tally: Tally, vote: Vote | None, without_code: list[str]) -> Iterator[tuple[str, str]]:
     (first, second), counts = tally.ballot.models, tally.counts
     voters, questions, votes = (pluralize(count, name[:-1]) for name, count in counts.items())
     yield "ballot", f"{tally.ballot.id}: {second} against {first}; {voters} cast {votes} on {questions}"
@@ -69,14 +73,16 @@ def _rows(tally: Tally, vote: Vote | None) -> Iterator[tuple[str, str]]:
             "too few",
             f"a win rate needs at least {needed}, with each model on both sides; ask more speakers",
         )
-    if tally.repeats:
-        yield "left out", f"{pluralize(tally.repeats, 'code')}, because only each voter's latest counts, once"
-    if tally.half_votes:
-        yield "left out", f"{pluralize(tally.half_votes, 'vote')} for only the language or only the content"
     for where, why in tally.left_out[:LISTED_MAX]:
         yield "left out", f"{where}: {why}"
     if len(tally.left_out) > LISTED_MAX:
         yield "left out", f"{len(tally.left_out) - LISTED_MAX:,} more, which --json lists"
+    if tally.repeats:
+        yield "left out", f"{pluralize(tally.repeats, 'code')}, because only each voter's latest counts, once"
+    if tally.half_votes:
+        yield "left out", f"{pluralize(tally.half_votes, 'vote')} for only the language or only the content"
+    if without_code:
+        yield "left out", f"{pluralize(len(without_code), 'file')} without a code, such as {without_code[0]}"
 
 
 def record(common: CommandContext, ballot: Ballot, vote: Vote | None) -> None:

@@ -11,14 +11,16 @@ from gossamer.cli.ballot.win_rate import Score, win_rate
 from gossamer.node.result.votes import Vote
 
 ASPECTS = ("language", "content")
+_OLD_CUT_MARK = " ..."
+"""In the ballots that 0.9.0 has stored, it ends an answer that was cut off."""
 
 
 @dataclass
 class Tally:
     ballot: Ballot
     latest: dict[str, Code] = field(default_factory=dict)
-    corrected: dict[str, Code] = field(default_factory=dict)
-    """Each voter's latest code with corrections, which only a file has."""
+    pieces: dict[tuple[str, int], dict[int, bytes]] = field(default_factory=dict)
+    """The corrections of each voter and revision, by the number of their part."""
     left_out: list[tuple[str, str]] = field(default_factory=list)
     """The place of each such code, and the reason."""
     repeats: int = 0
@@ -26,7 +28,7 @@ class Tally:
     @classmethod
     def of(cls, ballot: Ballot, found: Iterable[tuple[str, Found]], known: Collection[str]) -> Tally:
         """``found`` has the name of each code's file. ``known`` are the ids of the home's ballots."""
-        tally, found = cls(ballot), list(found)
+        tally, found, places = cls(ballot), list(found), {}
         whole = {codes.sender_of(each.letters) for _, each in found if isinstance(each.code, Code)}
         for name, (line, letters, code) in found:
             if isinstance(code, str) and codes.sender_of(letters) in whole:  # A reply quotes its beginning.
@@ -35,6 +37,14 @@ class Tally:
                 tally.left_out.append((f"{name} line {line:,}", reason))
             elif isinstance(code, Code):
                 tally._add(code)
+                places[code.voter, code.revision] = f"{name} line {line:,}"
+        for code in tally.latest.values():
+            tally.repeats -= len(pieces := tally.pieces[key := (code.voter, code.revision)])
+            if len(pieces) < code.parts:
+                missing = 1 + next(at for at in range(code.parts) if at not in pieces)
+                reason = f"the corrections lack part {missing} of {code.parts}; ask the voter to send all parts again"
+                tally.left_out.append((places[key], reason))
+        tally.left_out.sort(key=lambda each: "ask the voter" not in each[1])
         return tally
 
     def _refusal(self, code: Code | str, known: Collection[str]) -> str:
@@ -49,24 +59,24 @@ class Tally:
         return ""
 
     def _add(self, code: Code) -> None:
-        self.repeats += code.voter in self.latest
-        has_corrections = any(each.correction for each in code.choices)
-        for kept in (self.latest, self.corrected) if has_corrections else (self.latest,):
-            kept[code.voter] = max(kept.get(code.voter, code), code)
+        self.repeats += 1
+        self.latest[code.voter] = max(self.latest.get(code.voter, code), code)
+        pieces = self.pieces.setdefault((code.voter, code.revision), {})
+        pieces[code.part] = max(pieces.get(code.part, b""), code.corrections)
 
-    def _choices(self, kept: dict[str, Code]) -> Iterator[tuple[str, int, Choice]]:
-        for voter, code in sorted(kept.items()):
+    def _choices(self) -> Iterator[tuple[str, int, Choice]]:
+        for voter, code in sorted(self.latest.items()):
             for number, choice in enumerate(code.choices, code.start):
                 yield voter, number % len(self.ballot.items), choice
 
     @property
     def votes(self) -> list[tuple[str, int, Choice]]:
         """Those with a choice for both aspects, each with its voter and question."""
-        return [each for each in self._choices(self.latest) if each[2].language and each[2].content]
+        return [each for each in self._choices() if each[2].language and each[2].content]
 
     @property
     def half_votes(self) -> int:
-        return sum(bool(each.language) != bool(each.content) for *_, each in self._choices(self.latest))
+        return sum(bool(each.language) != bool(each.content) for *_, each in self._choices())
 
     def outcomes(self, aspect: str) -> Counter[str]:
         """Count what became of the second model's answers."""
@@ -96,9 +106,13 @@ class Tally:
 
     def corrections(self) -> list[tuple[str, str]]:
         """Return the distinct pairs of a question and a corrected answer."""
-        items, choices = self.ballot.items, self._choices(self.corrected)
-        return [
-            *dict.fromkeys(
-                (items[at].question, each.correction) for _, at, each in choices if each.correction
-            )
-        ]
+        pairs = list[tuple[str, str]]()
+        for _, code in sorted(self.latest.items()):
+            if len(pieces := self.pieces[code.voter, code.revision]) >= code.parts:
+                texts = b"".join(pieces[at] for at in sorted(pieces)).decode(errors="replace").split("\0")
+                for at, text in enumerate(map(str.strip, texts)):
+                    number = code.start + at * len(code.choices) // len(texts)
+                    item = self.ballot.items[number % len(self.ballot.items)]
+                    is_cut = any(each.endswith(_OLD_CUT_MARK) for each in item.answers)
+                    pairs += [(item.question, text.removesuffix(_OLD_CUT_MARK * is_cut))] * bool(text)
+        return [*dict.fromkeys(pairs)]

@@ -22,13 +22,16 @@ def sealed(data):
     return " ".join([MARKER, *(letters[at : at + 8] for at in range(0, len(letters), 8))])
 
 
-def code_of(ballot, voter, wins=True, count=None, revision=1, corrections=()):
-    """Return the code of a voter who always, or never, prefers the second model."""
+def code_of(ballot, voter, wins=True, count=None, revision=1, corrections=(), piece=b""):
+    """Return the code of a voter who always, or never, prefers the second model.
+
+    ``corrections`` are written as in 0.9.0. A ``piece`` has them as they are now.
+    """
     places = [FIRST + (each.challenger == wins) for each in ballot.items[:count]]
     shown = [(at + voter) % 2 ^ each.challenger for at, each in enumerate(ballot.items)]
     values = bytes(12 * place + is_swapped for place, is_swapped in zip(places, shown, strict=False))
     texts = (
-        "\0".join([*corrections, *[""] * (len(values) - len(corrections))]).encode() if corrections else b""
+        "\0".join([*corrections, *[""] * (len(values) - len(corrections))]).encode() if corrections else piece
     )
     header = (
         bytes.fromhex(ballot.id)

@@ -18,6 +18,7 @@ from gossamer.node.daemon.control.socket import ask
 from gossamer.node.home.config import NodeConfig
 from gossamer.node.home.creation import prepare_home
 from gossamer.node.home.disk import LocalDisk
+from gossamer.node.model.chat_request import AnswerAll
 from gossamer.node.model.rounded_base import RoundedBase
 from gossamer.node.runs import trained_data
 from gossamer.node.runs.lineage import training_through, with_earlier
@@ -211,7 +212,9 @@ async def test_a_running_node_compares_the_bases(home, tmp_path, run, scores):
         await wait_finished(home)
         done = await trio.to_thread.run_sync(run, "export", "--merged", "--out", "tuned", "--json")
         on_node, precisions = await trio.to_thread.run_sync(scores)
+        both = await ask(home.control_socket, "answer_all", AnswerAll(["file 7", "line"]))
         await ask(home.control_socket, "stop")
+    assert (len(both["first"]), len(both["second"])) == (2, 2)
     assert "held-out tokens is" in json.loads(done.out)["base"]
     expected, _ = await trio.to_thread.run_sync(scores, "--model", "base", "--model", "tuned")
     assert (on_node, precisions[0]) == (pytest.approx(expected, abs=0.005), "original")
