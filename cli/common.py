@@ -247,6 +247,8 @@ def command[T](
             try:
                 function(CommandContext(**merged), **values)
             except UsageError as error:  # typer adds the usage line.
+                if error.why or error.fix:
+                    raise
                 raise typer.BadParameter(error.what) from error
 
         context = inspect.Parameter("ctx", inspect.Parameter.POSITIONAL_OR_KEYWORD, annotation=typer.Context)

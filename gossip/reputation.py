@@ -26,6 +26,9 @@ PEERS_MAX = 4096
 """The most peers that are tracked. Beyond this, those with the best scores are forgotten first."""
 REASON_CHARS_MAX = 200
 
+OF_VALUES = frozenset({"non-finite", "norm", "variance", "opposed"})
+"""The offences that an honest member commits too if its training diverges."""
+
 COSTS: Mapping[str, float] = MappingProxyType(
     {
         "hash": 50.0,  # bytes that do not match their hash
@@ -94,6 +97,8 @@ class PeerReputation:
         self.block_list_changed = ChangeNotifier()
         self.refusals: Counter[str] = Counter()
         """Offences since startup by reason, summed over all peers."""
+        self.excuses_values: Callable[[], bool] = lambda: False
+        """Returns whether the run's own learning rate would explain implausible weights."""
         self.pause_reason = ""
         """The user-facing reason why this node is paused, or empty if it is not."""
 
@@ -132,6 +137,8 @@ class PeerReputation:
         While the peer is banned, ``reason`` and ``detail`` are sent to it in refusals.
         """
         self.refusals[reason] += 1
+        if reason in OF_VALUES and self.excuses_values():
+            return
         entry = self.entry_for(peer)
         entry.lost_points += (cost := COSTS.get(reason, DEFAULT_COST))
         if cost > MISHAP_COST:

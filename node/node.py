@@ -40,6 +40,7 @@ from gossamer.node.progress.loss_monitor import LossMonitor
 from gossamer.node.progress.pause import Pause
 from gossamer.node.progress.step_speed import SpeedSmoother
 from gossamer.node.rules.following import later_plan
+from gossamer.node.rules.plans import tries_higher_rate
 from gossamer.node.runtime import NodeOptions, Runtime
 from gossamer.node.state.checkpoints import Checkpoints
 from gossamer.node.state.persistent_state import NodeState
@@ -143,6 +144,8 @@ class Node[M: Mode]:
         self.phase = Phase.STARTING
         """Set by the mode while the node runs."""
         self.losses = LossMonitor(spec)
+        if tries_higher_rate(spec):
+            contact.reputation.excuses_values = lambda: self.losses.risen_steps > 0
         self.tokens_per_s = 0.0
         self.steps_per_s = 0.0
         self.timed_tokens, self.timed_s = 0, 0.0

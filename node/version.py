@@ -1,3 +1,3 @@
 """The program version that users and peers see."""
 
-VERSION = "0.9.0"
+VERSION = "0.10.0"

@@ -49,6 +49,10 @@ def change(
             help="Withdraw a source by its label, or the text of these files. Members delete their copies.",
         ),
     ] = None,
+    readmit: Annotated[
+        bool,
+        typer.Option("--readmit", help="Add the withdrawn text in --data too. By default, it is left out."),
+    ] = False,
     mix: Annotated[
         str | None,
         typer.Option(
@@ -89,9 +93,11 @@ def change(
     """
     from gossamer.cli.changes.view import plan_rows, rows_text
     from gossamer.node.changes.planning import ChangeRequest, plan_change, plan_undo
+    from gossamer.node.daemon.context import wall_time_s
     from gossamer.node.daemon.control.socket import Change, GetStatus
     from gossamer.node.daemon.own_data import OwnData
     from gossamer.node.shared_data.records import discarded_on_error
+    from gossamer.node.starting.gated import check_change
 
     if sum(each is not None for each in (steps, epochs, time_s)) > 1:
         raise typer.BadParameter("--steps, --epochs and --for each set the length; give only one")
@@ -99,6 +105,7 @@ def change(
     request = ChangeRequest(
         data=single_data(paths),
         removed=tuple(remove or ()),
+        readmits=readmit,
         weights=parse_weights(mix) if mix else (),
         length=LengthRequest(steps=steps, epochs=epochs, time_s=time_s),
         learning_rate=learning_rate,
@@ -111,9 +118,12 @@ def change(
         raise typer.BadParameter("--undo takes no other option: undo first, and then make the next change")
     common.show_log(brief=True)
     config = PlanningFlags(columns=columns).load(common)
-    with discarded_on_error(home.runs_folder):
+    run, now_s = bytes.fromhex(status.run_id), wall_time_s()
+    with home.translate_errors(), discarded_on_error(home.runs_folder):
         with common.activity("planning the change"):
-            plan = plan_undo(home, status) if undo else plan_change(home, status, request, config)
+            plan = (
+                plan_undo(home, status, now_s) if undo else plan_change(home, status, request, config, now_s)
+            )
             if plan.added:
                 OwnData(home, config, plan.after).refuse_protected_records()
         if not (rows := plan_rows(plan, status)):
@@ -121,19 +131,19 @@ def change(
                 "nothing would change: name what should, such as --data PATH or --learning-rate RATE"
             )
         common.hint(rows_text(rows))
+        check_change(home, run, config, plan.before, plan.after, agrees)
         if not yes and not agrees(
             f"Change the plan for all members{', despite the warning' * bool(plan.warnings)}?"
         ):
             raise GossamerError("the plan was not changed", fix="to change it without a question, add --yes")
-    decided = Change(
-        run=bytes.fromhex(status.run_id), spec=canonical_bytes(plan.after), done=plan.done, undo=undo
-    )
+    decided = Change(run=run, spec=canonical_bytes(plan.after), done=plan.done, undo=undo)
     with common.activity("waiting for the merge in progress"):
         result = common.request("change", decided, result_type=dict[str, Any], timeout_s=CHANGE_TIMEOUT_S)
     rows = [
         (
             "changed",
-            f"{result['steps']:,} steps remain" + "; to return: gossamer train change --undo" * (not undo),
+            f"{result['steps']:,} steps remain"
+            + "; to return: gossamer train change --undo" * (not (undo or remove)),
         ),
         (
             "next",

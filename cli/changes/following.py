@@ -21,7 +21,8 @@ MOVE_S_MAX = 6 * 3600
 def follow(common: CommandContext, run: bytes, name: str) -> RunSpec:
     """Store the successor of ``run`` and return it. Raises GossamerError if it lacks a consent that it needs."""
     from gossamer.cli.changes.view import rows_text
-    from gossamer.node.changes.entering import decided_successor, delete_withdrawn, enter_successor
+    from gossamer.node.changes.entering import decided_successor, enter_successor
+    from gossamer.node.changes.purging import delete_withdrawn
     from gossamer.node.daemon.context import run_with_status
     from gossamer.node.daemon.process.service_manager import ServiceManager
     from gossamer.node.rules.plans import changes_of

@@ -26,7 +26,12 @@ def plan_rows(plan: ChangedPlan, status: NodeStatus) -> Rows:
         for label, share, epochs in plan.readings
     ]
     warnings = [row for each in plan.warnings for row in (("warning", each.what), ("fix", each.fix))]
-    return [*rows, *_cost_rows(plan, status.changes[-1].step if status.changes else 0), *warnings]
+    return [
+        *rows,
+        *_cost_rows(plan, status.changes[-1].step if status.changes else 0),
+        *plan.notes,
+        *warnings,
+    ]
 
 
 def _cost_rows(plan: ChangedPlan, steps_before: int) -> Rows:
@@ -36,7 +41,7 @@ def _cost_rows(plan: ChangedPlan, steps_before: int) -> Rows:
     ]
     if change := plan.undone:
         rows = [
-            ("undoes", change.what),
+            ("undoes", f"the change at step {change.step:,}"),
             ("loses", f"all training since step {change.step:,}, to whose weights the run returns"),
         ]
     if plan.step_s:

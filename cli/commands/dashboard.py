@@ -72,7 +72,7 @@ def picture(
         raise typer.BadParameter(
             "the picture is a PNG file, so its name must end in .png", param_hint="--out"
         )
-    past = find_run(common.home, run or common.home.last_run().hex())
+    past = find_run(common.home, run or common.home.last_run().hex(), earlier_plan="run")
     with common.activity("drawing the picture"), common.home.translate_errors():
         from gossamer.node.runs.picture import draw_picture
 

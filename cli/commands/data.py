@@ -84,7 +84,8 @@ def show(
         raise typer.BadParameter("--base needs --run; to show the data for a model directory, use --model")
     common.show_log(brief=True)
     home, data = common.home, single_data(paths)
-    stored = find_run(home, str(run)) if run and not run.is_file() and names_a_run(home, str(run)) else None
+    is_stored = run and not run.is_file() and names_a_run(home, str(run))
+    stored = find_run(home, str(run), earlier_plan="run") if is_stored else None
     resumed = None  # The run whose remembered data is shown.
     if stored and not data:
         resumed = stored.id

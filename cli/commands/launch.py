@@ -250,7 +250,7 @@ def _parse_run(home: Home, text: str) -> Target:
     if re.fullmatch(RUN_ID, text):
         return Resume(bytes.fromhex(text))
     if not os.path.isfile(text) and names_a_run(home, text):
-        return Resume(find_run(home, text).id)
+        return Resume(find_run(home, text, earlier_plan="run").id)
     return target_of_file(home, Path(text))
 
 

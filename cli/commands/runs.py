@@ -108,7 +108,7 @@ def remove(
     from gossamer.node.runs.successors import successor_of
 
     home = common.home
-    past = find_run(home, run, is_exact=True)
+    past = find_run(home, run, earlier_plan="folder")
     plans = stored_plans(home, past.spec)
     if (
         past.spec.name != run
@@ -154,7 +154,7 @@ def describe_stored_run(common: CommandContext, name: str | None) -> None:
 
     from gossamer.node.runs.past_runs import last_stored_run
 
-    past = last_stored_run(common.home) if name is None else find_run(common.home, name)
+    past = last_stored_run(common.home) if name is None else find_run(common.home, name, earlier_plan="run")
     if not common.json and past is not None:
         stored = _open(common.home, past)
         run, result = _summary(common.home, stored), stored.result

@@ -1,7 +1,7 @@
 """Finds one of a home's runs by its id, which the user may abbreviate."""
 
 import re
-from typing import TYPE_CHECKING, Annotated
+from typing import TYPE_CHECKING, Annotated, Literal
 
 import typer
 
@@ -53,7 +53,7 @@ def check_is_current(home: Home, text: str | None) -> None:
     """Raise NoDaemon if ``text`` names another run than the home's last, which is the one that its node is in."""
     from gossamer.node.daemon.control.socket import NoDaemon
 
-    if text is None or is_last(home, run := find_run(home, text)):
+    if text is None or is_last(home, run := find_run(home, text, earlier_plan="run")):
         return
     start = f"start it: gossamer run --run {run.id.hex()[:16]}"
     raise NoDaemon(
@@ -63,10 +63,12 @@ def check_is_current(home: Home, text: str | None) -> None:
     )
 
 
-def find_run(home: Home, text: str, *, is_exact: bool = False) -> PastRun:
+def find_run(
+    home: Home, text: str, *, earlier_plan: Literal["weights", "folder", "run"] = "weights"
+) -> PastRun:
     """Return the run with the name ``text``, or whose id begins with it. Raises GossamerError or BadParameter.
 
-    Unless it ``is_exact``, the id of an earlier plan whose weights are gone means the whole run.
+    The id of an ``earlier_plan`` means its weights, and is refused if they are gone; or its folder; or the whole run.
     """
     from gossamer.node.runs.past_runs import has_model, past_runs, trained_plan, unreadable_runs
     from gossamer.node.runs.plans import latest_plans
@@ -77,10 +79,24 @@ def find_run(home: Home, text: str, *, is_exact: bool = False) -> PastRun:
     closed = [run for run in found if run.spec.is_closed]
     if len(found) == 2 and len(closed) == 1:  # A successor takes over the name once it has trained.
         found = [run for run in found if run not in closed and has_model(home, run)] or closed
-    if len(found) == 1 and found[0].spec.name != text and (is_exact or has_model(home, found[0])):
+    if (
+        len(found) == 1
+        and found[0].spec.name != text
+        and (earlier_plan == "folder" or has_model(home, found[0]))
+    ):
         return found[0]
     plans = {first_run_id(run.spec) for run in found}
     runs = latest_plans(runs)
+    if (
+        earlier_plan == "weights"
+        and found
+        and all(run.spec.name != text and run not in runs for run in found)
+    ):
+        raise GossamerError(
+            f"the weights of {text[:16]} are no longer in this home",
+            why=f"it is an earlier plan of {found[0].spec.name}, which has trained on since",
+            fix=f"to use the run's present weights: --run {found[0].spec.name}",
+        )
     found = [run for run in runs if first_run_id(run.spec) in plans]
     if len(found) == 1:
         return trained_plan(home, found[0])

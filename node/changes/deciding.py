@@ -12,13 +12,17 @@ from gossamer.node.node import Node
 from gossamer.node.peers.stewards import check_may_announce, publish_now
 from gossamer.node.planning.remaining_run import with_steps
 from gossamer.node.rules.following import following
-from gossamer.node.rules.plans import changes_of
+from gossamer.node.rules.plans import RANKS_PER_CHANGE, changes_of
 from gossamer.node.runs.lineage import with_earlier
 from gossamer.node.runs.stored_run import step_at
 from gossamer.training.codecs.codec import memory_of
 from gossamer.training.spec.earlier import EarlierSpec
 from gossamer.training.spec.follows import CHANGES_MAX, Change, FollowsSpec
 from gossamer.training.spec.run_spec import RunSpec, canonical_bytes, run_id, spec_from_bytes
+from gossamer.training.spec.withdrawals import withdrawing
+
+WITHDRAWAL_CHANGES = 1024
+"""A withdrawal outranks this many changes that other stewards have made without knowing of it."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -72,11 +76,14 @@ def _change_of(node: Node[Mode], proposal: Proposal, round_: MergeRound) -> Chan
         step=(last.step if last else 0) + step_at(node.spec, round_.point),
         merges=(last.merges if last else 0) + round_.height - 1,
         epochs=proposal.epochs,
+        frees=True,
     )
 
 
 async def _decide(node: Node[Mode], spec: RunSpec, follows: FollowsSpec, change: Change) -> RunSpec:
-    follows = replace(follows, changes=(*changes_of(node.spec), change)[-CHANGES_MAX:])
+    withdrawn = len(withdrawing(spec.withdrawals or ())) - len(withdrawing(node.spec.withdrawals or ()))
+    rank = follows.rank + withdrawn * WITHDRAWAL_CHANGES * RANKS_PER_CHANGE
+    follows = replace(follows, rank=rank, changes=(*changes_of(node.spec), change)[-CHANGES_MAX:])
     # No member could follow a spec that fails here.
     spec = spec_from_bytes(canonical_bytes(replace(spec, follows=follows)))
     node.contact.stewardship.decide(ChangePlan(rank=follows.rank, spec=canonical_bytes(spec)))

@@ -1,9 +1,9 @@
 """Leads a start from a run whose plan has changed to its successor. It imports torch only to carry weights."""
 
 import contextlib
-import shutil
 from pathlib import Path
 
+from gossamer.common.background import in_thread
 from gossamer.common.imports import large_imports
 from gossamer.common.system import files
 from gossamer.gossip.disk import Disk
@@ -13,10 +13,9 @@ from gossamer.gossip.stewards.stewardship import load_decisions
 from gossamer.node.home.disk import LocalDisk
 from gossamer.node.home.folder import Home
 from gossamer.node.rules.following import later_plan, no_decisions, successor_in
-from gossamer.node.rules.plans import changes_of, is_undone, rank_of
+from gossamer.node.rules.plans import changes_of, is_undone
 from gossamer.node.runs import successors
 from gossamer.node.runs.past_runs import PastRun
-from gossamer.node.runs.plans import stored_plans
 from gossamer.node.runs.stored_run import StoredRun
 from gossamer.node.state.checkpoints import Checkpoint, Checkpoints
 from gossamer.p2p.identity.keys import Identity
@@ -45,18 +44,11 @@ async def enter_successor(home: Home, past: PastRun, spec: RunSpec) -> None:
         if (home.run_folder(past.id) / LAYOUT_FILE).exists() and spec.model == past.spec.model:
             with large_imports():
                 await _carry(home, run, spec, folder)
+        if any(each.cut for each, _ in spec.shared_sources):
+            from gossamer.node.changes.cutting import Cutter
+
+            await in_thread(Cutter(past.spec, home.runs_folder).repeat, home.run_folder(past.id), spec)
         successors.commit(home, past, spec, folder, successors.KEPT)
-
-
-def delete_withdrawn(home: Home, spec: RunSpec) -> None:
-    """Delete the copies of all text that ``spec`` no longer has. Raises OSError."""
-    from gossamer.node.shared_data.withdrawal import delete_source
-
-    listings = {each.listing for each, _ in spec.shared_sources}
-    for past in stored_plans(home, spec):
-        for source, _ in past.spec.shared_sources if rank_of(past.spec) < rank_of(spec) else ():
-            if source.listing not in listings:
-                delete_source(home, past, source, spec)
 
 
 def _optimizer_file(run: StoredRun, spec: RunSpec, checkpoint: Checkpoint | None) -> str:
@@ -74,7 +66,6 @@ async def _carry(home: Home, run: StoredRun, spec: RunSpec, folder: Path) -> Non
     from gossamer.node.model.layouts import read_layout, store_layout
     from gossamer.node.model.stored_weights import open_store
     from gossamer.node.runs.unfinished import INHERITED_FILE
-    from gossamer.node.trainer.compiling import CACHE_FOLDER
     from gossamer.training.outer.state import merge_partitions
     from gossamer.training.serialization import read_safetensors
 
@@ -84,9 +75,7 @@ async def _carry(home: Home, run: StoredRun, spec: RunSpec, folder: Path) -> Non
     await store_layout(disk, layout)
     if optimizer := _optimizer_file(run, spec, checkpoint):
         with contextlib.suppress(FileNotFoundError):
-            files.link_or_copy(home.run_folder(run.id) / optimizer, folder / INHERITED_FILE)
-    with contextlib.suppress(OSError):  # It only saves the time to compile again.
-        shutil.copytree(home.run_folder(run.id) / CACHE_FOLDER, folder / CACHE_FOLDER)
+            files.share_file(home.run_folder(run.id) / optimizer, folder / INHERITED_FILE)
     carrier = Carrier(
         run,
         Identity.load(home.identity_file).peer,

@@ -1,5 +1,6 @@
 """Plans the rest of a running run with changes, for ``gossamer train change``. The node completes the spec."""
 
+import dataclasses
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -9,9 +10,13 @@ from msgspec import UNSET
 from msgspec.structs import replace
 
 from gossamer.common.errors import GossamerError, UsageError
+from gossamer.common.formatting import duration, format_bytes
+from gossamer.node.changes.cutting import Part
 from gossamer.node.changes.sources import SourceEditor, parts_of, reweighted, with_parts
 from gossamer.node.changes.undoing import plan_undoing
+from gossamer.node.changes.withdrawing import Withdrawals
 from gossamer.node.downloads.files import FOLDER
+from gossamer.node.downloads.hub_data import HubName
 from gossamer.node.home.config import NodeConfig
 from gossamer.node.home.folder import Home
 from gossamer.node.peers.stewards import not_entitled
@@ -29,20 +34,25 @@ from gossamer.node.planning.remaining_run import rest_of, with_steps
 from gossamer.node.planning.request import LengthRequest
 from gossamer.node.planning.shared_data import stored_location
 from gossamer.node.planning.text_checks import PlanWarning, text_warnings
-from gossamer.node.rules.plans import changes_of, first_plan, steps_before, terms_of
+from gossamer.node.rules.plans import Rows, changes_of, first_plan, steps_before, terms_of
 from gossamer.node.runs.lineage import rate_share, training_after, with_earlier
 from gossamer.node.runs.past_runs import past_run
+from gossamer.node.runs.plans import stored_plans
 from gossamer.node.runs.stored_run import StoredRun, step_at
 from gossamer.node.shared_data.pinning_pairs import read_run_pairs, with_pairs, with_pairs_checked_in
+from gossamer.node.shared_data.provenance import Provenance
 from gossamer.node.status import NodeStatus, nothing_to_change_from
 from gossamer.training.data.evaluation.pair_columns import PairColumns
+from gossamer.training.data.files.fingerprints import file_fingerprint
 from gossamer.training.data.loading.location import DataLocation
+from gossamer.training.data.shards.documents import Source
 from gossamer.training.spec.card import NO_CARD, CardSpec
 from gossamer.training.spec.follows import Change
 from gossamer.training.spec.models import HuggingFaceSpec
 from gossamer.training.spec.run_spec import RunSpec
 from gossamer.training.spec.sections import with_learning_rate
 from gossamer.training.spec.shared_data import ADDED_TEXT, SharedDataSpec
+from gossamer.training.spec.withdrawals import WithdrawalSpec
 
 RAISE_FACTOR_MIN = 1.25
 FAR_FACTOR, FAR_BELOW_FACTOR = 3.0, 30.0
@@ -53,6 +63,9 @@ FAR_FACTOR, FAR_BELOW_FACTOR = 3.0, 30.0
 class ChangeRequest:
     data: Path | None = None
     removed: tuple[str, ...] = ()
+    readmits: bool = False
+    repeated: tuple[WithdrawalSpec, ...] = ()
+    """The withdrawals of a plan that has lost against another steward's."""
     weights: tuple[float, ...] = ()
     length: LengthRequest = field(default_factory=LengthRequest)
     learning_rate: float | None = None
@@ -63,7 +76,7 @@ class ChangeRequest:
 
     @property
     def changes_data(self) -> bool:
-        return bool(self.data or self.removed or self.weights)
+        return bool(self.data or self.removed or self.repeated or self.weights)
 
 
 @dataclass(frozen=True, slots=True)
@@ -78,36 +91,43 @@ class ChangedPlan:
     readings: Sequence[SourceReading] = ()
     warnings: Sequence[PlanWarning] = ()
     undone: Change | None = None
+    notes: Rows = ()
 
 
-def plan_undo(home: Home, status: NodeStatus) -> ChangedPlan:
+def plan_undo(home: Home, status: NodeStatus, now_s: float) -> ChangedPlan:
     """Raises GossamerError."""
     run = _changeable(home, status)
-    undoing, done = trio.run(plan_undoing, home, run), step_at(run.spec, run.chain.current_round.point)
+    undoing, done = trio.run(plan_undoing, home, run, now_s), step_at(run.spec, run.chain.current_round.point)
     again = PlanWarning(
         "the last change is undone already, so this undoes an earlier one", "see: gossamer status"
     )
     warnings = [again] if changes_of(run.spec)[-1].undoes else []
+    before, notes = rest_of(run, done), [("stays", text) for text in undoing.stays]
     return ChangedPlan(
-        rest_of(run, done), undoing.planned, done, _step_s(status), warnings=warnings, undone=undoing.change
+        before, undoing.planned, done, _step_s(status), warnings=warnings, undone=undoing.change, notes=notes
     )
 
 
-def plan_change(home: Home, status: NodeStatus, request: ChangeRequest, config: NodeConfig) -> ChangedPlan:
-    """Plan what ``request`` asks of the run that has this ``status``. Raises GossamerError."""
+def plan_change(
+    home: Home, status: NodeStatus, request: ChangeRequest, config: NodeConfig, now_s: float
+) -> ChangedPlan:
+    """Plan what ``request`` asks of the run that has this ``status``. Raises GossamerError or OSError."""
     run = _changeable(home, status)
     _check(run.spec, status, request)
     done, step_s = step_at(run.spec, run.chain.current_round.point), _step_s(status)
     before = spec = rest_of(run, done)
     model = find_local_model(spec, home.run_folder(run.id) / FOLDER)
     location = spec.shared_data and stored_location(run.spec, home.run_folder(run.id))
-    added, warnings = None, list[PlanWarning]()
+    plan = ChangedPlan(before, spec, done, step_s)
     if request.changes_data:
         if not (location and model):
             raise GossamerError("this node lacks the run's data or its model", fix="use a node that trains")
         editor = SourceEditor(run.spec, location, model.pretrained, home.runs_folder, config)
-        spec, location, added, warnings = _with_sources(spec, editor, request)
-        spec = with_pairs_checked_in(spec, location, home)
+        plan, location = _with_sources(
+            home, plan, Withdrawals(editor, [*(spec.withdrawals or ())], now_s), request
+        )
+        spec = with_pairs_checked_in(plan.after, location, home)
+    added, warnings = plan.added, list(plan.warnings)
     location = location or locate_data(remembered_data(home, run)[0], config)
     if request.length.epochs is not None:
         asked = LengthRequest(epochs=request.length.epochs)
@@ -131,23 +151,93 @@ def plan_change(home: Home, status: NodeStatus, request: ChangeRequest, config: 
             spec, LengthRequest(steps=spec.train.steps), location, model, config, timed=False
         )
         readings, warnings = length.mix, [*warnings, *repetition_warnings(length)]
-    spec = _with_card(spec, request)
-    return ChangedPlan(before, spec, done, step_s, added, readings, warnings)
+    if added or spec.train.steps > before.train.steps:
+        _check_deadline(status, spec)
+    return dataclasses.replace(plan, after=_with_card(spec, request), readings=readings, warnings=warnings)
 
 
 def _with_sources(
-    spec: RunSpec, editor: SourceEditor, request: ChangeRequest
-) -> tuple[RunSpec, DataLocation, DataSummary | None, list[PlanWarning]]:
-    parts, summary, warnings = parts_of(spec, editor.stored), None, []
-    for name in request.removed:
-        parts = editor.without(parts, name)
+    home: Home, plan: ChangedPlan, withdrawals: Withdrawals, request: ChangeRequest
+) -> tuple[ChangedPlan, DataLocation]:
+    spec, editor = plan.after, withdrawals.editor
+    parts = parts_of(spec, editor.stored)
+    for entry in request.repeated:
+        parts = withdrawals.repeat(parts, entry)
+    if request.removed:
+        parts = withdrawals.withdraw(parts, request.removed)
     if request.data is not None:
-        given, summary = editor.read(request.data)
-        warnings = text_warnings(spec, editor.pretrained, summary)
-        parts.append(editor.added(parts, given, summary.source, request.card))
+        plan, part = _with_addition(home, plan, parts, withdrawals, request)
+        parts.append(part)
     if request.weights:
         parts = reweighted(parts, request.weights)
-    return *with_parts(spec, parts), summary, warnings
+    spec, location = with_parts(replace(spec, withdrawals=tuple(withdrawals.entries) or UNSET), parts)
+    warnings = [
+        *(
+            PlanWarning(
+                f"{label} is streamed, so it may still have the text", f'to withdraw it: --remove "{label}"'
+            )
+            for label in withdrawals.unsearched
+        ),
+        *(
+            PlanWarning(
+                f"{label} is too large to be recognized in other data", "take care not to add it again"
+            )
+            for label in withdrawals.unrecognized
+        ),
+    ]
+    return dataclasses.replace(plan, after=spec, warnings=[*plan.warnings, *warnings]), location
+
+
+def _with_addition(
+    home: Home, plan: ChangedPlan, parts: Sequence[Part], withdrawals: Withdrawals, request: ChangeRequest
+) -> tuple[ChangedPlan, Part]:
+    assert request.data is not None
+    editor, notes = withdrawals.editor, []
+    given, summary = editor.read(request.data)
+    warnings, kind = text_warnings(plan.after, editor.pretrained, summary), summary.source
+    if request.readmits:
+        withdrawals.admit(editor.cutter.documents(kind, given))
+    else:
+        withdrawals.admit(withdrawals.corrections_in(given, kind))
+        if omitted := _files_shared_before(home, editor, given, kind):
+            given, notes = dataclasses.replace(given, omitted=omitted), [f"the files {', '.join(omitted)}"]
+    part, left_out = editor.added(parts, given, kind, request.card, withdrawals.text)
+    if hub := HubName.of(request.data):
+        part = dataclasses.replace(part, section=replace(part.section, made_from=hub.repository))
+    notes += [format_bytes(left_out)] * bool(left_out)
+    rows = [("left out", f"{each}, which a steward has withdrawn; to admit it: --readmit") for each in notes]
+    return dataclasses.replace(plan, added=summary, warnings=warnings, notes=rows), part
+
+
+def _files_shared_before(
+    home: Home, editor: SourceEditor, given: DataLocation, kind: Source
+) -> tuple[str, ...]:
+    """Version 0.9.0 kept no fingerprints, so what it has withdrawn is known only by the files that had it."""
+    spec, runs = editor.past, home.runs_folder
+    named = {listing for entry in spec.withdrawals or () for listing in entry.sources}
+    if not any("withdraws" in each.what and not each.frees for each in changes_of(spec)):
+        return ()
+    sources = {each for past in stored_plans(home, spec) for each, _ in past.spec.shared_sources}
+    gone = (each for each in sources if each.listing not in {own.listing for own, _ in spec.shared_sources})
+    known = (Provenance.of(runs, each) for each in gone if not each.listing.startswith((*named,)))
+    hashes = frozenset[bytes]().union(*(each.files for each in known if each))
+    return tuple(
+        each.name for each in editor.cutter.records(kind, given).files if file_fingerprint(each, 0) in hashes
+    )
+
+
+def _check_deadline(status: NodeStatus, spec: RunSpec) -> None:
+    left_s = status.finish.ends_in_s if status.finish else None
+    steps_per_s = status.tokens_per_s * status.step / max(1, status.tokens)
+    if left_s is not None and spec.train.steps > left_s * steps_per_s:
+        raise GossamerError(
+            f"the run ends in {duration(left_s)}, which would cut this change short",
+            why=f"a deadline is set, and the new plan has {spec.train.steps:,} more steps",
+            fix=[
+                "lift it on each node that has asked for it, and repeat the command: gossamer finish --cancel",
+                "or make the change after the end: gossamer train continue",
+            ],
+        )
 
 
 def _with_rate_for_new_text(spec: RunSpec, peak: float, done: int) -> RunSpec:
@@ -228,6 +318,8 @@ def _check(spec: RunSpec, status: NodeStatus, request: ChangeRequest) -> None:
     if status.last_merge is None and not spec.start:
         raise nothing_to_change_from()
     is_tuned = isinstance(spec.model, HuggingFaceSpec)
+    if request.readmits and request.data is None:
+        raise UsageError("--readmit needs the text to admit: name it with --data")
     if request.changes_data and not (spec.shared_data and is_tuned):
         raise UsageError(
             "--data, --remove and --mix change the data that a run of a Hugging Face model shares."

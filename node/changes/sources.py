@@ -12,29 +12,30 @@ from msgspec import UNSET, structs
 
 from gossamer.common.errors import UsageError
 from gossamer.common.formatting import format_bytes
+from gossamer.node.changes.cutting import Cutter, Part, kinds_of
 from gossamer.node.home.config import NodeConfig
 from gossamer.node.planning.data_files import DataSummary, inspect_location, locate_data
 from gossamer.node.planning.length import with_warmup_for
-from gossamer.node.planning.shared_data import with_shared_data
 from gossamer.node.planning.teaching import added_text
 from gossamer.node.planning.teaching.earlier_text import EarlierText, Kind
 from gossamer.node.rules.plans import FIRST_TEXT, first_plan, terms_of
 from gossamer.node.shared_data.location import mixed_location
 from gossamer.node.shared_data.provenance import Originals, Provenance
-from gossamer.node.shared_data.records import waiting_folder
+from gossamer.node.shared_data.records import scratch_folder, waiting_folder
+from gossamer.node.shared_data.withdrawals import READMIT
 from gossamer.training.data.documents import Document, document_bytes
 from gossamer.training.data.held_out_pin import HeldOutPin, held_out_passages
 from gossamer.training.data.loading.location import DataLocation
-from gossamer.training.data.loading.user_data import UserData
 from gossamer.training.data.parsing.columns import Columns
-from gossamer.training.data.read_report import ReadReport, printable_name
+from gossamer.training.data.read_report import printable_name
 from gossamer.training.data.shards.documents import Source
+from gossamer.training.data.splits.held_out import PASSAGE_CHARACTERS_MAX
+from gossamer.training.data.withdrawn import WithdrawnText
 from gossamer.training.models.pretrained import Pretrained
 from gossamer.training.spec.card import CardSpec
 from gossamer.training.spec.run_spec import RunSpec
 from gossamer.training.spec.sections import JsonlDataSpec, TextDataSpec
 from gossamer.training.spec.shared_data import ADDED_TEXT, SOURCES_MAX, MixedSourceSpec, SharedDataSpec
-from gossamer.training.tokens.run_rules import with_run_rules
 
 ADDED_FACTOR_MAX = 10.0
 """An addition lengthens a run by at most this many times its first length."""
@@ -42,23 +43,11 @@ FIRST_SHARE_MIN = 0.01
 """The first source defines an epoch, so it is still read after a late addition."""
 
 
-@dataclass(frozen=True, slots=True)
-class Part:
-    """One source, and the steps that a plan gives it."""
-
-    section: SharedDataSpec
-    kind: Source
-    steps: float
-    location: DataLocation
-
-
 def parts_of(spec: RunSpec, stored: DataLocation) -> list[Part]:
     """Each source gets a label and its own license, so that both outlast a change of the others."""
-    kinds: list[Source] = ["jsonl" if isinstance(spec.data, JsonlDataSpec) else "text"]
-    kinds += [each.source for each in spec.mixed_sources]
     places = [replace(stored, mixed=()), *(each.location for each in stored.mixed)]
     parts = []
-    for (source, share), kind, place in zip(spec.shared_sources, kinds, places, strict=True):
+    for (source, share), kind, place in zip(spec.shared_sources, kinds_of(spec), places, strict=True):
         terms, fields = terms_of(source, spec), SharedDataSpec.__struct_fields__
         section = SharedDataSpec(**{name: getattr(source, name) for name in fields})
         section = structs.replace(
@@ -120,6 +109,10 @@ class SourceEditor:
     runs_folder: Path
     config: NodeConfig
 
+    @property
+    def cutter(self) -> Cutter:
+        return Cutter(self.past, self.runs_folder)
+
     def read(self, path: Path) -> tuple[DataLocation, DataSummary]:
         """Inspect a user's files as those of the run were read, unless the command names other columns."""
         sources = [each for spec in (first_plan(self.past), self.past) for each, _ in spec.shared_sources]
@@ -130,23 +123,46 @@ class SourceEditor:
         location = replace(location, columns=columns, plain_completions=sources[0].plain_completions)
         return location, inspect_location(location, path)
 
-    def added(self, parts: Sequence[Part], given: DataLocation, kind: Source, stated: CardSpec) -> Part:
-        """Return what is new in ``given``, with the steps for as many epochs as the first plan gave its data."""
+    def added(
+        self,
+        parts: Sequence[Part],
+        given: DataLocation,
+        kind: Source,
+        stated: CardSpec,
+        withdrawn: WithdrawnText,
+    ) -> tuple[Part, int]:
+        """Return what ``parts`` lack of ``given``, and how many of its bytes are left out as ``withdrawn``.
+
+        It gets the steps for as many epochs as the first plan gave its data.
+        """
         if len(parts) == SOURCES_MAX:
             raise UsageError(
                 f"a run has at most {SOURCES_MAX} sources. Withdraw one with --remove, or add the rest after the"
                 " run's end: gossamer train continue"
             )
-        known = added_text.earlier_text(self.past, self.stored, all_sources=True)
-        with added_text.scratch_folder(self.runs_folder) as scratch:
-            size = added_text.write_parts(self._records(kind, given), known.divide, Path(scratch))["new"]
+        known, left_out = self._text_of(parts), Counter[str]()
+
+        def divide(document: Document) -> Iterator[tuple[Kind, Document]]:
+            if (rest := withdrawn.cut_from(document)) is not document:
+                left_out["bytes"] += len(document_bytes(document)) - (
+                    len(document_bytes(rest)) if rest else 0
+                )
+            yield from known.divide(rest) if rest else ()
+
+        with scratch_folder(self.runs_folder) as scratch:
+            size = added_text.write_parts(self.cutter.records(kind, given), divide, scratch)["new"]
             if size < added_text.NEW_BYTES_MIN:
                 raise UsageError(
                     f"{printable_name(given.path)} has only {format_bytes(size)} that the run lacks."
-                    f" Add at least {format_bytes(added_text.NEW_BYTES_MIN)}"
+                    f" Add at least {format_bytes(added_text.NEW_BYTES_MIN)}",
+                    why=f"{format_bytes(left_out.total())} of it was withdrawn" * bool(left_out),
+                    fix=f"to admit that text again: {READMIT}" * bool(left_out),
                 )
-            section, place = self._pinned(Path(scratch, added_text.NEW))
-        Provenance.of_files(Originals.of(kind, given), self.runs_folder).store(self.runs_folder, section)
+            section, _ = added_text.pinned(
+                scratch / added_text.NEW, self.past, self.pretrained, self.runs_folder
+            )
+        files = Provenance.of_files(Originals.of(kind, given), self.runs_folder)
+        structs.replace(files, is_compared=not left_out).store(self.runs_folder, section)
         taken = {each.label for each, _ in self.past.shared_sources}
         label = next(text for n in itertools.count(len(taken)) if (text := f"{ADDED_TEXT} {n}") not in taken)
         section = structs.replace(
@@ -155,55 +171,12 @@ class SourceEditor:
         plan = first_plan(self.past)
         first, share = plan.shared_sources[0]
         steps = plan.train.steps * share * min(ADDED_FACTOR_MAX, section.size_bytes / first.size_bytes)
-        return Part(section, kind, math.ceil(steps), place)
+        place = DataLocation(waiting_folder(self.runs_folder, section), may_shard=True)
+        return Part(section, kind, math.ceil(steps), place), left_out.total()
 
-    def without(self, parts: Sequence[Part], name: str) -> list[Part]:
-        """Withdraw the source with the label ``name``, or else the text of the files at that path from all sources."""
-        if len(rest := [each for each in parts if each.section.label != name]) < len(parts):
-            return rest
-        if not (path := Path(name).expanduser()).exists():
-            raise UsageError(
-                f"--remove takes files or a source, and {name!r} is neither. The run has: {listed(parts)}"
-            )
-        given, summary = self.read(path)
-        records = self._records(summary.source, given)
-        kept = [each if each.location.remote else self._filtered(each, records) for each in parts]
-        if kept == list(parts):
-            raise UsageError(f"the run has none of the text in {printable_name(path)}")
-        return [each for each in kept if each]
-
-    def _filtered(self, part: Part, withdrawn: UserData) -> Part | None:
-        """The rest of its held-out passages become its validation data, so that they stay untrained."""
-        location = with_run_rules(part.location, with_shared_data(self.past, None))
-        pin = held_out_passages(part.kind, location, is_mixed=bool(self.past.mixed_sources))
-        records, removed = UserData(part.kind, location, ReadReport()), Counter[str]()
-        own = EarlierText((each for _, each in added_text.documents_of(records)), [pin])
-        unwanted = EarlierText(
-            (each for _, each in added_text.documents_of(withdrawn)), [HeldOutPin.of(b"", pin.whole_max, ())]
-        )
-
-        def divide(document: Document) -> Iterator[tuple[Kind, Document]]:
-            for kind, whole in own.divide(document):
-                for found, piece in unwanted.divide(whole):
-                    if found == "new":
-                        yield "held out" if kind == "held out" else "earlier", piece
-                    else:
-                        removed["held out" if kind == "held out" else "trained"] += len(document_bytes(piece))
-
-        with added_text.scratch_folder(self.runs_folder) as scratch:
-            left = added_text.write_parts(records, divide, Path(scratch))["earlier"]
-            if not (removed and left):
-                return None if removed else part
-            new, place = self._pinned(Path(scratch, added_text.EARLIER))
-        kept = {name: getattr(part.section, name) for name in ("label", "data_source", "data_license")}
-        kept["description"] = f"a part of {part.section.description.removeprefix('a part of ')}"[:200]
-        return Part(
-            structs.replace(new, **kept), part.kind, part.steps * left / (left + removed["trained"]), place
-        )
-
-    def _records(self, kind: Source, location: DataLocation) -> UserData:
-        return UserData(kind, with_run_rules(location, with_shared_data(self.past, None)), ReadReport())
-
-    def _pinned(self, folder: Path) -> tuple[SharedDataSpec, DataLocation]:
-        section, _ = added_text.pinned(folder, self.past, self.pretrained, self.runs_folder)
-        return section, DataLocation(waiting_folder(self.runs_folder, section), may_shard=True)
+    def _text_of(self, parts: Sequence[Part]) -> EarlierText:
+        places = [(each.kind, self.cutter.records(each.kind, each.location).location) for each in parts]
+        places = [each for each in places if not each[1].remote]
+        pins = [held_out_passages(*each, is_mixed=bool(self.past.mixed_sources)) for each in places]
+        documents = (each for place in places for each in self.cutter.documents(*place))
+        return EarlierText(documents, pins or [HeldOutPin.of(b"", PASSAGE_CHARACTERS_MAX, ())])

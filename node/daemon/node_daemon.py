@@ -38,6 +38,7 @@ from gossamer.node.daemon.program_gateway import ProgramGateway
 from gossamer.node.daemon.result_recorder import ResultRecorder
 from gossamer.node.daemon.trainer_process import TrainerProcess
 from gossamer.node.daemon.training_setup import Training, open_training
+from gossamer.node.daemon.withdrawal_keeper import keep_withdrawals
 from gossamer.node.downloads.progress import log_download
 from gossamer.node.estimates.storage_needs import initial_quota, size_storage
 from gossamer.node.factory import build_node
@@ -280,7 +281,7 @@ async def _run(
         config.name,
         gateway.attach,
         earlier,
-        plans := PlanKeeper(context.home, node, recorder.history),
+        plans := PlanKeeper(context.home, node, recorder.history, config),
         context.home.run_folder(run_id(context.spec)),
     )
     summary = RunSummary(context.spec, config, context.home.adapt_commands)
@@ -288,6 +289,7 @@ async def _run(
     background: list[Callable[[], Awaitable[None]]] = [
         data.run,
         partial(plans.run, commands.snapshot),
+        partial(keep_withdrawals, context.home, node),
         InterimMeasurer(node, training.model, results).run,
         partial(end_commands_at_stop, node, training.model),
         OverviewServer(node, commands.snapshot).run,

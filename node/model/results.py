@@ -22,7 +22,7 @@ from gossamer.node.model.requests import WriteExport
 from gossamer.node.model.weights import Provenance
 from gossamer.node.result.report import run_result
 from gossamer.node.result.storage import Measurements
-from gossamer.node.rules.plans import first_plan
+from gossamer.node.rules.plans import first_plan, has_withdrawn_text
 from gossamer.node.runs.lineage import exported_history, private_runs_through, stated_sources
 from gossamer.node.status import RunResult
 from gossamer.training.inner.tasks import Task
@@ -166,6 +166,7 @@ def _card(
         bits_after=result.bits_per_byte_after if result else None,
         sentences=[*(_sentences(result, record) if result else ()), *([choice.text] if choice else ())],
         has_start=bool(first_plan(spec).start),
+        has_withdrawn_text=has_withdrawn_text(spec) or bool(record.earlier and record.earlier.withdrawn),
         merge=None if merge is None else merge.height,
         record=record,
         plain_completions=plain_completions,

@@ -38,7 +38,8 @@ from gossamer.node.runs.lineage import continued_rate, with_earlier, with_rate_i
 from gossamer.node.runs.past_runs import PastRun, has_model
 from gossamer.node.runs.run_options import load_run_config
 from gossamer.node.runs.stored_run import StoredRun
-from gossamer.node.shared_data.pinning_pairs import with_pairs_checked_in
+from gossamer.node.shared_data.pinning_pairs import trained_documents, with_pairs_checked_in
+from gossamer.node.shared_data.withdrawals import withdrawn_text
 from gossamer.training.data.loading.location import DataLocation
 from gossamer.training.data.parsing.columns import Columns
 from gossamer.training.models.pretrained import Pretrained
@@ -113,6 +114,8 @@ def plan_continued_run(
         spec, location = defaults.for_new_run(earlier), _shared_data(home, past)
     else:
         spec, location = _with_new_data(earlier, to_share, request, config)
+    if not (keeps_data or to_share):
+        _refuse_withdrawn(home, spec, location)
     if spec.card and not has_same_data:  # The source and the license stay with the earlier run.
         spec = with_card(spec, CardSpec(languages=spec.card.languages))
     model, context = find_local_model(past.spec, home.run_folder(past.id) / FOLDER), None
@@ -152,6 +155,17 @@ def plan_continued_run(
         counts = TokenCounts.of(summary.lengths.excerpts(COUNTED_EXCERPTS), model.pretrained.open_tokenizer())
         return dataclasses.replace(plan, teaching=teaching_facts(spec, model.pretrained, counts))
     return plan
+
+
+def _refuse_withdrawn(home: Home, spec: RunSpec, location: DataLocation) -> None:
+    """A member's own files are read as they are, so nothing can be left out of them."""
+    withdrawn = withdrawn_text(home.runs_folder, spec.withdrawals or ())
+    if withdrawn and any(map(withdrawn.spans_in, trained_documents(spec, location))):
+        raise GossamerError(
+            f"this data has text that was withdrawn from {spec.name}",
+            why="only shared data can be trained without a part of its files",
+            fix=["delete that text from the files", "or add --share-data, which leaves it out"],
+        )
 
 
 def _divided(
@@ -265,7 +279,7 @@ def _shared_data(home: Home, past: PastRun) -> DataLocation:
     if (location := stored_location(past.spec, home.run_folder(past.id))) is None:
         raise GossamerError(
             f"the shared data of {past.spec.name} is no longer in this home",
-            why="the new run would train on it again",
+            why="the new run would train on it again, but it was deleted, or had text that was withdrawn",
             fix="add the files to this command: --data PATH --share-data",
         )
     return location

@@ -4,9 +4,11 @@ import tempfile
 from dataclasses import dataclass, replace
 from pathlib import Path
 
+import structlog
 from msgspec import UNSET, convert, structs, to_builtins
 
 from gossamer.common.errors import UsageError
+from gossamer.common.formatting import format_bytes
 from gossamer.node.downloads.hub_data import HubName, find_files, local_data
 from gossamer.node.downloads.hub_streams import HubStream
 from gossamer.node.planning.data_files import DataSummary, is_labelled_file
@@ -15,6 +17,7 @@ from gossamer.node.shared_data.location import is_downloaded, mixed_location, so
 from gossamer.node.shared_data.provenance import Originals
 from gossamer.node.shared_data.records import RecordWriter
 from gossamer.node.shared_data.streamed import section_of
+from gossamer.node.shared_data.withdrawals import withdrawn_in_home
 from gossamer.training.data.loading.location import DataLocation
 from gossamer.training.models.pretrained import Pretrained
 from gossamer.training.spec.models import HuggingFaceSpec
@@ -22,6 +25,10 @@ from gossamer.training.spec.run_spec import RunSpec
 from gossamer.training.spec.sections import JsonlDataSpec, TextDataSpec
 from gossamer.training.spec.shared_data import SharedDataSpec
 from gossamer.training.tokens.run_rules import with_run_rules
+
+PART_OF = "a part of "
+
+log = structlog.get_logger()
 
 
 @dataclass(frozen=True, slots=True)
@@ -31,6 +38,8 @@ class DataToShare:
     name: HubName | None = None
     """Its revision is a commit. None if the founder serves the files."""
     from_hub: HubCopy | HubStream | None = None
+    repository: str = ""
+    """Where the files come from, if the founder serves a part of a data set on the hub."""
 
     @classmethod
     def of(cls, data: Path | None) -> DataToShare:
@@ -46,7 +55,7 @@ class DataToShare:
         if stream := HubStream.of(name, found):
             return cls(stream.store(pinned), pinned, stream)
         if name.slice or found.reader_options:  # Only the datasets library applies these.
-            return cls(local_data(data))
+            return cls(local_data(data), repository=name.repository)
         copy = HubCopy.download(name, found)
         return cls(copy.folder, pinned, copy)
 
@@ -57,25 +66,41 @@ class DataToShare:
         summary: DataSummary,
         pretrained: Pretrained | None = None,
         runs_folder: Path | None = None,
+        *,
+        is_checked: bool = False,
     ) -> RunSpec:
         """Return ``spec`` with the hashes of the records that the files at ``location`` give. Raises GossamerError.
 
-        The records that ``pretrained`` cannot learn are left out. The others are kept in a home's ``runs_folder``.
+        The records that ``pretrained`` cannot learn are left out, and so is withdrawn text, unless the data
+        ``is_checked`` for that. The others are kept in a home's ``runs_folder``.
         """
         context = spec.model.context if pretrained and isinstance(spec.model, HuggingFaceSpec) else None
+        left_out, withdrawn = 0, None
+        if runs_folder and not is_checked:
+            withdrawn = withdrawn_in_home(runs_folder, spec.withdrawals or ())
         if isinstance(self.from_hub, HubStream):
             section = section_of(self.from_hub)
+            if spec.withdrawals:
+                log.warning("streamed data cannot be searched for the text that was withdrawn from this run")
         else:
             originals = Originals.of(summary.source, with_run_rules(location, with_shared_data(spec, None)))
             with tempfile.TemporaryDirectory(prefix="gossamer-", ignore_cleanup_errors=True) as scratch:
                 folder = runs_folder or Path(scratch, "runs")
-                writer = RecordWriter(folder, spec, pretrained, context, location.plain_completions)
+                writer = RecordWriter(
+                    folder, spec, pretrained, context, location.plain_completions, withdrawn
+                )
                 section = writer.write(originals, is_own=self.name is None)
-            section = structs.replace(section, fitted_to=context or UNSET)
-        section = with_name(section, self.name) if self.name else section
+            section, left_out = structs.replace(section, fitted_to=context or UNSET), writer.left_out.total()
+        if left_out:
+            log.warning(f"{format_bytes(left_out)} of this data was withdrawn from a run, and is left out")
+        name = None if left_out else self.name  # The hub's files have the withdrawn text.
+        repository = self.name.repository if self.name else self.repository
+        section = (
+            with_name(section, name) if name else structs.replace(section, made_from=repository or UNSET)
+        )
         fields = to_builtins(section) | {
-            "description": summary.amount,
-            "columns": [f"{field}={column}" for field, column in location.columns.pairs if self.name],
+            "description": PART_OF * bool(left_out) + summary.amount,
+            "columns": [f"{field}={column}" for field, column in location.columns.pairs if name],
             "plain_completions": location.plain_completions,
         }
         try:

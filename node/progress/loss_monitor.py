@@ -45,17 +45,23 @@ class LossMonitor:
         self._initial_loss_sum = self._initial_steps = 0.0
         """The sum of the run's first losses and their number: the baseline for a pretrained model."""
         self._worse_steps = self.non_finite_steps = 0
+        self._lowest = math.inf
+        self.risen_steps = 0
+        """How many of the latest steps in a row left the smoothed loss ``RISE`` above its lowest value."""
 
     def update(self, step: int, steps: int, loss: float) -> None:
         """Record that the last ``steps`` steps, ending at ``step``, had the mean ``loss``."""
         if not math.isfinite(loss):
             # Steps that overflow do not change the weights, and their loss would poison the average forever.
             self.non_finite_steps += steps
+            self.risen_steps += steps
             return
         self.non_finite_steps = 0
         keep = math.exp(-steps / min(SMOOTHING_STEPS, SMOOTHING_SHARE * max(1, step)))
         self._weight = keep * self._weight + (1 - keep)
         self.loss = loss if self.loss is None else self.loss + (1 - keep) / self._weight * (loss - self.loss)
+        self._lowest = min(self._lowest, self.loss)
+        self.risen_steps = self.risen_steps + steps if self.loss > self._lowest + RISE else 0
         if step <= SMOOTHING_STEPS:
             self._initial_loss_sum += steps * loss
             self._initial_steps += steps
@@ -63,7 +69,7 @@ class LossMonitor:
 
     def forget(self) -> None:
         """Start a new average, because a rollback has replaced the weights that had these losses."""
-        self.loss, self._weight, self._worse_steps = None, 0.0, 0
+        self.loss, self._weight, self._worse_steps, self.risen_steps = None, 0.0, 0, 0
 
     @property
     def _limit(self) -> float:

@@ -18,7 +18,7 @@ from gossamer.gossip.merge.rules.record import MergeRound
 from gossamer.gossip.merge.rules.standings import no_standing
 from gossamer.gossip.stewards.decisions import Decisions
 from gossamer.gossip.stewards.messages import ChangePlan
-from gossamer.node.rules.plans import RANKS_PER_CHANGE, rank_of
+from gossamer.node.rules.plans import RANKS_PER_CHANGE, changes_of, rank_of
 from gossamer.training.spec.follows import SEATS_MAX, FollowsSpec, Merged, Seat
 from gossamer.training.spec.run_spec import (
     RunSpec,
@@ -63,9 +63,11 @@ def successor_in(plan: ChangePlan, spec: RunSpec) -> RunSpec:
 def needs_consent(spec: RunSpec, successor: RunSpec) -> list[str]:
     """Return what ``successor`` asks of a member beyond what it has agreed to by joining ``spec``."""
     budget, new_budget = (each.schedule.traffic_bytes_max or math.inf for each in (spec, successor))
+    is_later = any(each.plan == run_id(spec).hex() for each in changes_of(successor))
     reasons = {
         "it trains another model": successor.model != spec.model,
-        "it may use more traffic": new_budget > budget or successor.share_left > spec.share_left,
+        "it may use more traffic": new_budget > budget
+        or (is_later and successor.share_left > spec.share_left),
         "it protects your records less": bool(spec.privacy) and successor.privacy != spec.privacy,
         "it reads files of yours that the run did not": _own_data(successor) not in (None, _own_data(spec)),
     }

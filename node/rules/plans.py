@@ -13,6 +13,7 @@ from gossamer.training.spec.earlier import EarlierMember, EarlierSource
 from gossamer.training.spec.follows import WHAT_CHARS_MAX, Change
 from gossamer.training.spec.run_spec import RunSpec, first_run_id, run_id, spec_from_bytes
 from gossamer.training.spec.shared_data import ADDED_TEXT, SharedDataSpec
+from gossamer.training.spec.withdrawals import withdrawing
 
 RANKS_PER_CHANGE = 1 << 34
 """More than any time in seconds since the Unix epoch."""
@@ -89,6 +90,18 @@ def is_undone(plan: bytes, spec: RunSpec) -> bool:
     )
 
 
+def tries_higher_rate(spec: RunSpec) -> bool:
+    """Return whether the last change has set a rate that the model has not yet withstood."""
+    is_change = spec.follows and not changes_of(spec)[-1].undoes
+    return bool(is_change and spec.earlier and spec.optimizer.learning_rate > spec.earlier.peak_rate)
+
+
+def has_withdrawn_text(spec: RunSpec) -> bool:
+    """Return whether the weights may have learned text that was withdrawn. Version 0.9.0 said so only in words."""
+    is_named = any(ALREADY_READ in each.what for each in changes_of(spec))
+    return bool(is_named or withdrawing(spec.withdrawals or ()) or (spec.earlier and spec.earlier.withdrawn))
+
+
 def reads_alike(one: RunSpec, other: RunSpec) -> bool:
     """Return whether two plans train on the same sources, in the same shares."""
     first, second = ([(each.listing, share) for each, share in spec.shared_sources] for spec in (one, other))
@@ -127,11 +140,17 @@ def _data_changes(before: RunSpec, after: RunSpec) -> Iterator[str]:
     old, new = (
         {each.listing: (each, share) for each, share in spec.shared_sources} for spec in (before, after)
     )
+    entries = [each for each in after.withdrawals or () if each not in (before.withdrawals or ())]
     added = {each.label: (each, share) for listing, (each, share) in new.items() if listing not in old}
     for each in (each for listing, (each, _) in old.items() if listing not in new):
         rest = added.pop(each.label or FIRST_TEXT, None)
         part = f"{format_bytes(max(0, each.size_bytes - rest[0].size_bytes))} of " if rest else ""
-        yield f"withdraws {part}{_named(each, before)}; {ALREADY_READ}"
+        is_withdrawn = rest or any(each.listing.startswith(entry.sources) for entry in entries)
+        named = part + _named(each, before)
+        yield f"withdraws {named}; {ALREADY_READ}" if is_withdrawn else f"drops {named}"
+    for entry in entries:
+        if entry.admits:
+            yield f"admits {format_bytes(entry.text_bytes)} of withdrawn text again"
     for each, share in added.values():
         yield f"adds {_named(each, after)}, as {share:.1%} of the tokens; to download: {format_bytes(each.size_bytes)}"
     if old.keys() == new.keys() and any(abs(old[each][1] - new[each][1]) > 1e-4 for each in old):

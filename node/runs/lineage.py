@@ -13,7 +13,7 @@ from gossamer.gossip.presence.names import shown_id
 from gossamer.node.data_text import data_text, source_text
 from gossamer.node.history.training_record import members_in, summed
 from gossamer.node.home.folder import Home
-from gossamer.node.rules.plans import first_plan, terms_of
+from gossamer.node.rules.plans import first_plan, has_withdrawn_text, terms_of
 from gossamer.node.runs.past_runs import PastRun, continued_run, past_run
 from gossamer.node.runs.stored_run import StoredRun
 from gossamer.node.runs.trained_data import read_trained_data
@@ -143,6 +143,7 @@ def training_after(
         private_runs=private_runs_through(spec, before) or UNSET,
         sources=_sources_through(spec, before),
         conversations=has_conversations or before.conversations,
+        withdrawn=has_withdrawn_text(spec) or before.withdrawn,
     )
 
 
@@ -198,6 +199,7 @@ def exported_history(spec: RunSpec, record: TrainingRecord) -> History:
         tokens=before.tokens + tokens,
         runs=(*before.runs, _summary(spec, tokens))[-CONTINUED_RUNS_MAX:],
         sources=_sources_through(spec, before),
+        withdrawn=has_withdrawn_text(spec) or before.withdrawn,
         members=tuple(replace(member, peer=shown_id(member.peer)) for member in members),
     )
     return History(

@@ -5,7 +5,6 @@ It never modifies the runs that it reads, so it is safe to use while a node is r
 
 import contextlib
 import os
-import shutil
 from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
@@ -14,6 +13,7 @@ from blake3 import blake3
 from msgspec import UNSET
 
 from gossamer.common.errors import Fix, GossamerError
+from gossamer.common.system.files import share_file
 from gossamer.gossip.blobs.manifests import FOLDER as BLOBS
 from gossamer.gossip.merge.history.chain import RECORDS
 from gossamer.node.home.folder import BASE_FOLDER, CONTINUED_FOLDER, SPEC_FILE, Home
@@ -166,10 +166,5 @@ def copy_base_from_past_runs(home: Home, spec: RunSpec, blobs: Path) -> None:
         for source in _blob_files(home, None, root):
             blobs.mkdir(mode=0o700, parents=True, exist_ok=True)
             with contextlib.suppress(FileExistsError):
-                try:
-                    os.link(source, blobs / source.name)
-                except FileExistsError:
-                    raise
-                except OSError:  # The file system has no hard links.
-                    shutil.copyfile(source, blobs / source.name)
+                share_file(source, blobs / source.name)
             break

@@ -12,7 +12,7 @@ from gossamer.node.history.earlier_plans import EarlierPlans
 from gossamer.node.history.run_history import HISTORY_FILE, read_history
 from gossamer.node.home.disk import LocalDisk
 from gossamer.node.home.folder import CONTINUED_FOLDER, SPEC_FILE, Home
-from gossamer.node.rules.plans import first_plan, rank_of
+from gossamer.node.rules.plans import changes_of, first_plan, rank_of
 from gossamer.node.runs.past_runs import PastRun, earlier_plans, past_runs
 from gossamer.node.runs.successors import KEPT
 from gossamer.node.state.persistent_state import STATE_FILE, NodeState
@@ -56,9 +56,9 @@ def free_earlier_plans(home: Home, spec: RunSpec, *, may_undo: bool, spared: Ite
 
     Call it once ``spec`` has a model of its own. Raises OSError.
     """
-    kept = {*HISTORY, *spared}
+    kept, freed = {*HISTORY, *spared}, {each.plan for each in changes_of(spec) if each.frees}
     for past in stored_plans(home, spec):
-        if rank_of(past.spec) < rank_of(spec):
+        if past.id.hex() in freed:
             folder, start = (
                 home.run_folder(past.id),
                 past.spec.start if may_undo and past.spec.follows else None,

@@ -12,7 +12,8 @@ from gossamer.gossip.blobs.manifests import Blob
 from gossamer.node.downloads.hub_data import local_data
 from gossamer.node.home.folder import Home
 from gossamer.node.runs.pair_files import intact_pairs_file, keep_pairs
-from gossamer.training.data.documents import DataError, Document
+from gossamer.node.shared_data.withdrawals import withdrawn_in_home
+from gossamer.training.data.documents import DataError, Document, Text
 from gossamer.training.data.evaluation.occurrences import occurring
 from gossamer.training.data.evaluation.pair_columns import PairColumns
 from gossamer.training.data.evaluation.pairs import pairs_to_bytes, read_pairs, stored_pairs
@@ -50,6 +51,14 @@ def read_run_pairs(path: Path, columns: PairColumns | None) -> list[Pair]:
 
 def with_pairs(spec: RunSpec, pairs: list[Pair], data: DataLocation, home: Home | None) -> RunSpec:
     """Return ``spec`` with ``pairs``, which ``home`` keeps. It trains on ``data``. Raises GossamerError."""
+    if home and (withdrawn := withdrawn_in_home(home.runs_folder, spec.withdrawals or ())):
+        kept = [pair for pair in pairs if not any(withdrawn.spans_in(Text(each)) for each in pair)]
+        if len(kept) < len(pairs):
+            log.warning(f"left out {pluralize(len(pairs) - len(kept), 'sentence pair')} with withdrawn text")
+        if not (pairs := kept):
+            raise DataError(
+                "all sentence pairs have withdrawn text", fix="take the sentences from other text"
+            )
     shared = pairs_to_bytes(pairs)
     ref = Blob.of(shared).ref
     section = SentencePairsSpec(

@@ -90,6 +90,8 @@ class Provenance(msgspec.Struct, frozen=True):
     """The hashes of the files that gave the documents. Version 0.7.0 stored none."""
     added: frozenset[bytes] = frozenset()
     """Those of the further files that were there at the time of ``stamp``."""
+    is_compared: bool = True
+    """False once some of their text is withdrawn, because the user may then delete it."""
 
     @classmethod
     def of(cls, runs_folder: Path, shared: SharedDataSpec) -> Provenance | None:
@@ -113,7 +115,7 @@ def changed_originals(
 
     ``path`` and ``columns`` are what the user has named for the run. Files that are out of reach have not changed.
     """
-    if (known := Provenance.of(runs_folder, shared)) is None:
+    if (known := Provenance.of(runs_folder, shared)) is None or not known.is_compared:
         return None
     for originals in dict.fromkeys([known.originals.at(path, columns), known.originals.at(None, columns)]):
         if (stamp := originals.stamp(runs_folder)) == known.stamp and known.files:

@@ -6,10 +6,11 @@ The files wait in the home until a node moves them into the folder of their run,
 import errno
 import shutil
 import tempfile
+from collections import Counter
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing, contextmanager, suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import TYPE_CHECKING, BinaryIO, cast
 
@@ -24,10 +25,11 @@ from gossamer.gossip.blobs.manifests import Blob
 from gossamer.node.downloads.files import segment_hashes
 from gossamer.node.shared_data.listing import Format, ListedFile, Listing, Split
 from gossamer.node.shared_data.provenance import FOLDER, ContentHash, Originals, Provenance
-from gossamer.training.data.documents import DataError
-from gossamer.training.data.prepared.lines import line_of
+from gossamer.training.data.documents import DataError, document_bytes
+from gossamer.training.data.prepared.lines import line_of, parse_document
 from gossamer.training.data.read_report import ReadProgress, ReadReport, printable_name
 from gossamer.training.data.shards.store import MAKE_ROOM
+from gossamer.training.data.withdrawn import WithdrawnText
 from gossamer.training.spec.models import HuggingFaceSpec
 from gossamer.training.spec.run_spec import RunSpec
 from gossamer.training.spec.shared_data import SHARED_BYTES_MAX, SOURCES_MAX, SharedDataSpec
@@ -56,6 +58,9 @@ class RecordWriter:
     pretrained: Pretrained | None
     context: int | None
     plain_completions: bool
+    withdrawn: WithdrawnText | None = None
+    left_out: Counter[str] = field(default_factory=Counter)
+    """The bytes of ``withdrawn`` text in each split."""
 
     def write(
         self, originals: Originals, *, is_own: bool, expected: SharedDataSpec | None = None
@@ -67,7 +72,7 @@ class RecordWriter:
         log.info(PREPARING, activity=True)
         stamp, content, report = originals.stamp(self.runs_folder), ContentHash(), ReadReport()
         files = originals.file_hashes(self.runs_folder) if is_own else frozenset()
-        with _scratch_folder(self.runs_folder / FOLDER) as folder:
+        with scratch_folder(self.runs_folder) as folder:
             listing = self._write_files(originals, folder, content, report, expected)
             (folder / LISTING_FILE).write_bytes(data := listing.to_bytes())
             ref = Blob.of(data).ref
@@ -77,7 +82,8 @@ class RecordWriter:
             discard_waiting(self.runs_folder, section)
             replace(folder, waiting_folder(self.runs_folder, section))
         if is_own:
-            Provenance(originals, stamp, content.digest(), files).store(self.runs_folder, section)
+            known = Provenance(originals, stamp, content.digest(), files, is_compared=not self.left_out)
+            known.store(self.runs_folder, section)
         if report.skipped:
             log.info("not shared", left_out=report.skipped, brief=[("not sent", report.skipped)])
         return section
@@ -99,6 +105,8 @@ class RecordWriter:
                 lines = batch.lines
                 if batch.documents and (trimmer := trimmer or self._trimmer(stack)):
                     lines = list(map(line_of, trimmer.trim(batch.documents, report)))
+                if self.withdrawn:
+                    lines = list(self._without_withdrawn(self.withdrawn, batch.split, lines))
                 if lines and (key := (batch.split, batch.suffix)) not in streams:
                     streams[key] = stack.enter_context((folder / "".join(key)).open("wb"))
                 if data := b"".join(lines):  # It is written while the next batch is read.
@@ -113,12 +121,30 @@ class RecordWriter:
             if trimmer:
                 trimmer.finish()
         if not any(split == "train" for split, _ in streams):
+            if self.left_out:
+                raise DataError(
+                    f"all text in {printable_name(originals.path)} was withdrawn from a run in this home",
+                    why="withdrawn text is not shared again",
+                    fix="if its author agrees, use another home: --home PATH",
+                )
             raise DataError(
                 f"there is nothing to train on in {printable_name(originals.path)}",
                 why=f"left out: {report.skipped}" if report.skipped else "it is empty",
                 fix="see how it is read: gossamer data show --model MODEL --data PATH",
             )
         return _listed(folder, sorted(streams))
+
+    def _without_withdrawn(self, withdrawn: WithdrawnText, split: str, lines: list[bytes]) -> Iterator[bytes]:
+        for line in b"".join(lines).splitlines(keepends=True):
+            parsed = parse_document(line)
+            if parsed is None or (rest := withdrawn.cut_from(parsed[0])) is parsed[0]:
+                yield line
+                continue
+            self.left_out[split] += len(document_bytes(parsed[0])) - (
+                len(document_bytes(rest)) if rest else 0
+            )
+            if rest:
+                yield line_of(rest)
 
     def _trimmer(self, stack: ExitStack) -> Trimmer | None:
         """These imports are slow, and plain text does not need them."""
@@ -167,7 +193,9 @@ def discarded_on_error(runs_folder: Path) -> Iterator[None]:
 
 
 @contextmanager
-def _scratch_folder(parent: Path) -> Iterator[Path]:
+def scratch_folder(runs_folder: Path) -> Iterator[Path]:
+    """Yield an empty folder for records. If the process is killed, the next one deletes it."""
+    parent = runs_folder / FOLDER
     try:
         for folder in (parent.parents[1], parent.parent, parent):
             create_private_folder(folder)
@@ -194,7 +222,12 @@ def _delete_leftovers(parent: Path) -> None:
     folders = sorted(filter(Path.is_dir, parent.iterdir()), key=lambda each: -each.stat().st_mtime_ns)
     for folder in [each for each in folders if not each.name.startswith(SCRATCH)][SOURCES_MAX - 1 :]:
         shutil.rmtree(folder, ignore_errors=True)
-    for folder in parent.glob(f"{SCRATCH}*/"):
+    delete_scratch(parent.parent)
+
+
+def delete_scratch(runs_folder: Path) -> None:
+    """Version 0.9.0 divided text beside the runs."""
+    for folder in [*(runs_folder / FOLDER).glob(f"{SCRATCH}*/"), *runs_folder.glob(".divided-*/")]:
         with suppress(OSError), locks.holding(folder):  # Another command may be writing it.
             shutil.rmtree(folder, ignore_errors=True)
 

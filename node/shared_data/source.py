@@ -50,6 +50,7 @@ from gossamer.node.shared_data.records import (
     discard_waiting,
     waiting_folder,
 )
+from gossamer.node.shared_data.withdrawals import LEDGER
 from gossamer.training.data.documents import DataError
 from gossamer.training.data.loading.location import DataLocation
 from gossamer.training.data.parsing.columns import NO_COLUMNS, Columns
@@ -107,6 +108,13 @@ class DataSource:
 
     async def listing(self) -> Listing:
         """Return the list of the files. Call it before any large download."""
+        if (self.run_folder / LEDGER).exists():
+            raise DataError(
+                f"the data of {self.spec.name} had text that was withdrawn from a related run, and is deleted",
+                why="a run's records cannot change, so it would share that text again",
+                fix=f"go on without that text: gossamer train continue more.toml --run {self.run_folder.name}"
+                " --data PATH --share-data",
+            )
         ref, data = listing_ref(self.shared), None
         self.store.pin(ref, "base")
         with contextlib.suppress(BlobMissing):

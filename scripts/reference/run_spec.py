@@ -62,7 +62,7 @@ MODELS: dict[str, Table] = {
 TEXT_SECTIONS = ("data", "one_byte")
 """The defaults of these sections concern only language models."""
 HEADER = ["Key", "Type", "Default", "Description"]
-WRITTEN_BY_COMMANDS = ("data.pairs.", "data.shared.", "data.mixed.", "earlier.", "follows.")
+WRITTEN_BY_COMMANDS = ("data.pairs.", "data.shared.", "data.mixed.", "earlier.", "follows.", "withdrawals.")
 """Users do not write these sections, so their types and defaults are left out."""
 
 

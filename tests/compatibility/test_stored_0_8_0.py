@@ -25,8 +25,8 @@ pytestmark = [pytest.mark.system, pytest.mark.usefixtures("hurried")]
 RELEASE, FIRST, SECOND = "a47533e2", "dad692fb294e4f84", "16e92de198ff6951"
 
 
-def exported(ask, which):
-    ask("export", "--which", which, "--out", which)
+def exported(ask, which, *options):
+    ask("export", "--which", which, "--out", which, *options)
     return digest_of(load_file(f"{which}/adapter_model.safetensors"))
 
 
@@ -50,10 +50,11 @@ def test_an_absent_member_keeps_its_unmerged_steps(unpack, ask, resume):
     assert_trains_on(resume(FIRST, 63))
 
 
-def test_the_notice_is_still_shown(unpack, ask):
+def test_the_notice_is_still_shown_and_the_first_plan_keeps_its_weights(unpack, ask):
     unpack(RELEASE, "change-b")
     with node(*ANY_PORT, *off_hours()) as process:
-        status = status_when(ask, process, lambda now: now["phase"] == "paused")
+        status = status_when(ask, process, lambda now: now["phase"] == "paused" and now["uptime_s"] > 3)
+    assert exported(ask, "merged", f"--run={FIRST}") == "5216484569ec459b"
     assert (status["run_id"][:16], status["notice"]["text"]) == (SECOND, "We have added more prose.")
     [change] = status["changes"]
     assert re.fullmatch(r"adds .*more prose.*", change["what"])

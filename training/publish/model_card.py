@@ -129,6 +129,7 @@ class ModelCard:
     sentences: Sequence[str] = ()
     """The result in plain text, without capitals or periods."""
     has_start: bool = False
+    has_withdrawn_text: bool = False
     """True if the run began with weights that were trained before."""
     merge: int | None = None
     """The number of the exported merge; None for a member's own weights."""
@@ -158,6 +159,7 @@ def private_card(card: ModelCard, epsilon_max: float) -> ModelCard:
         data="private records",
         tokens=card.tokens,
         has_start=card.has_start,
+        has_withdrawn_text=card.has_withdrawn_text,
         merge=card.merge,
         plain_completions=card.plain_completions,
         about=card.about,
@@ -193,6 +195,7 @@ def write_card(
     notes = [_WITH_BASE] if base.is_included else []
     notes += [_WITH_ROWS] if adapter and model.lora and model.lora.trains_embeddings else []
     notes += [_PLAIN_COMPLETIONS] if is_plain else []
+    notes += [_WITHDRAWN_TEXT] * card.has_withdrawn_text
     if missing := card.record.finished_without:
         notes.append(f"The exporting member {_escaped(apart_text(missing))}.")
     how = "from scratch " if model.from_scratch else ""
@@ -230,6 +233,7 @@ def write_card(
 
 _WITH_ROWS = "These adapters have trained embeddings, so SGLang, vLLM and llama.cpp refuse them."
 
+_WITHDRAWN_TEXT = "This model was trained on text that was withdrawn later, which its weights may recall."
 _PLAIN_COMPLETIONS = (
     "Prompts and completions were trained as plain text, so pass a prompt without the chat template."
 )

@@ -105,5 +105,7 @@ class EarlierSpec(Section, frozen=True):
     """The distinct sources and licenses of those runs' data, oldest first. Omitted if none was stated."""
     conversations: Literal[True] | UnsetType = UNSET
     """An earlier run has taught the model its chat template."""
+    withdrawn: Literal[True] | UnsetType = UNSET
+    """Present if they have trained on text that was withdrawn later."""
     exported: Literal[True] | UnsetType = UNSET
     """The run starts from an export of the last of `runs`, and does not continue its schedule."""

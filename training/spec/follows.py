@@ -1,6 +1,6 @@
 """The ``[follows]`` section of the spec of a run that follows a change of plan."""
 
-from typing import Annotated
+from typing import Annotated, Literal
 
 from msgspec import UNSET, Meta, UnsetType
 
@@ -56,6 +56,8 @@ class Change(Section, frozen=True, kw_only=True):
     """The epochs that were read before the reading last began in a new order."""
     undoes: RunId | UnsetType = UNSET
     """The plan to which it returned, with the weights that this had left."""
+    frees: Literal[True] | UnsetType = UNSET
+    """Lets members delete the weights of the plan that it replaced. Those that earlier versions have kept stay."""
 
 
 class FollowsSpec(Section, frozen=True):

@@ -68,6 +68,7 @@ from gossamer.training.spec.shared_data import (
     first_share,
 )
 from gossamer.training.spec.step_plan import StepPlan
+from gossamer.training.spec.withdrawals import WITHDRAWALS_MAX, WithdrawalSpec
 
 FORMAT = 4
 """Version of the canonical form. It is part of the run id, and other versions are rejected."""
@@ -155,6 +156,8 @@ class RunSpec(Section, frozen=True, dict=True):
     """Only a run that continues another, or starts from an export, has this section."""
     follows: FollowsSpec | UnsetType = UNSET
     """Only a run that follows a change of plan has this section."""
+    withdrawals: Annotated[tuple[WithdrawalSpec, ...], Meta(max_length=WITHDRAWALS_MAX)] | UnsetType = UNSET
+    """All withdrawals of text, oldest first. Every later plan and every run that continues this one keeps them."""
     card: CardSpec | UnsetType = UNSET
     """`--language`, `--data-source` and `--data-license` write this section."""
 

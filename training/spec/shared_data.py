@@ -9,6 +9,7 @@ from msgspec import UNSET, Meta, UnsetType
 from gossamer.common.visible_text import visible
 from gossamer.training.spec.card import LICENSE_CHARS_MAX, SOURCE_CHARS_MAX
 from gossamer.training.spec.models import Section
+from gossamer.training.spec.withdrawals import CutSpec
 
 SHARED_BYTES_MAX = 4 << 40
 """Limit on the files of a run's shared data, and of any data set that is streamed from the Hub."""
@@ -21,6 +22,9 @@ ADDED_TEXT = "added text"
 """The beginning of the label of a source that a change of plan has added."""
 FIRST_SHARE_MIN = 0.001
 
+_Repository = Annotated[
+    str, Meta(pattern=r"^[A-Za-z0-9_][A-Za-z0-9_.-]*/[A-Za-z0-9_][A-Za-z0-9_.-]*\Z", max_length=192)
+]
 _Word = Annotated[str, Meta(pattern=r"^[A-Za-z0-9_][A-Za-z0-9_.+=, -]*\Z", max_length=128)]
 
 EXTRA_READING_POWER = 0.4
@@ -36,12 +40,7 @@ class SharedDataSpec(Section, frozen=True, kw_only=True):
 
     description: Annotated[str, Meta(max_length=200)] = ""
     """One line about the data, which people see before they join. You may edit it."""
-    name: (
-        Annotated[
-            str, Meta(pattern=r"^[A-Za-z0-9_][A-Za-z0-9_.-]*/[A-Za-z0-9_][A-Za-z0-9_.-]*\Z", max_length=192)
-        ]
-        | UnsetType
-    ) = UNSET
+    name: _Repository | UnsetType = UNSET
     """The data set's repository on the Hub. If omitted, the data is the founder's, and only members serve it."""
     revision: Annotated[str, Meta(pattern=r"^[0-9a-f]{40}\Z")] | UnsetType = UNSET
     """The commit of that repository."""
@@ -79,6 +78,10 @@ class SharedDataSpec(Section, frozen=True, kw_only=True):
     """Where this source comes from. If omitted, `card.data_source` holds."""
     data_license: Annotated[str, Meta(max_length=LICENSE_CHARS_MAX)] | UnsetType = UNSET
     """Its license. If omitted, `card.data_license` holds."""
+    made_from: _Repository | UnsetType = UNSET
+    """The repository on the Hub of which these records are a part, if only members serve them."""
+    cut: CutSpec | UnsetType = UNSET
+    """Present if text was withdrawn from this source."""
 
     @property
     def epochs_max(self) -> float | None:

@@ -115,6 +115,16 @@ def link_or_copy(source: Path, target: Path) -> None:
         shutil.copyfile(source, target)
 
 
+def share_file(source: Path, target: Path) -> None:
+    """Like ``link_or_copy``, but ``target`` outlasts the deletion of ``source``."""
+    try:
+        os.link(source.resolve(), target)
+    except FileExistsError:
+        raise
+    except OSError:  # The file system has no hard links.
+        shutil.copyfile(source, target)
+
+
 def usable_path(path: Path) -> Path:
     """Return ``path``, in a form that Windows accepts if it is long."""
     return path if len(str(path)) < LONG_PATH_CHARS else unlimited_path(path)

@@ -4,7 +4,6 @@ The text becomes a mixture of two sources: what is new, and what the earlier run
 held-out passages as its validation data. Both are in the run's files, so a newcomer needs nothing of the earlier run.
 """
 
-import tempfile
 from collections import Counter
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack
@@ -19,7 +18,7 @@ from gossamer.node.planning.data_files import DataSummary, inspect_location
 from gossamer.node.planning.shared_data import DataToShare, with_shared_data
 from gossamer.node.planning.teaching.earlier_text import EarlierText, Kind
 from gossamer.node.shared_data.provenance import Provenance
-from gossamer.node.shared_data.records import discard_waiting, waiting_folder
+from gossamer.node.shared_data.records import discard_waiting, scratch_folder, waiting_folder
 from gossamer.training.data.documents import Document, Text, document_bytes
 from gossamer.training.data.held_out_pin import held_out_passages
 from gossamer.training.data.loading.location import DataLocation, MixedSource
@@ -92,15 +91,16 @@ def with_earlier_split(
     earlier = earlier_text(past, stored)
     with scratch_folder(runs_folder) as scratch:
         records = UserData(source, DataLocation(waiting_folder(runs_folder, whole)), ReadReport())
-        sizes = write_parts(records, earlier.divide, Path(scratch))
+        sizes = write_parts(records, earlier.divide, scratch)
         if not (sizes["earlier"] or sizes["held out"] or sizes["withheld"]):
             return None
         is_mixed = new_first and sizes["new"] >= NEW_BYTES_MIN and sizes["earlier"] > 0
-        folders = [Path(scratch, NEW), Path(scratch, EARLIER)]
+        folders = [scratch / NEW, scratch / EARLIER]
         if not is_mixed:
             _join(folders[0], into=folders[1])
         parts = [pinned(each, spec, pretrained, runs_folder) for each in folders[not is_mixed :]]
     _pass_on_provenance(whole, [section for section, _ in parts], runs_folder)
+    parts = [(structs.replace(section, made_from=whole.made_from), summary) for section, summary in parts]
     spec = with_shared_data(spec, parts[0][0])
     location = DataLocation(waiting_folder(runs_folder, parts[0][0]), may_shard=True)
     if is_mixed:
@@ -114,10 +114,6 @@ def with_earlier_split(
     return DividedText(spec, location, parts[0][1], facts)
 
 
-def scratch_folder(runs_folder: Path) -> tempfile.TemporaryDirectory[str]:
-    return tempfile.TemporaryDirectory(dir=runs_folder, prefix=".divided-", ignore_cleanup_errors=True)
-
-
 def _is_taught(label: str) -> bool:
     """Return whether a further source is more of the run's own text, and not other data that is mixed in."""
     return label == EARLIER or label.startswith(ADDED_TEXT)
@@ -127,12 +123,10 @@ def _source_of(spec: RunSpec) -> Source:
     return "jsonl" if isinstance(spec.data, JsonlDataSpec) else "text"
 
 
-def earlier_text(past: RunSpec, stored: DataLocation, *, all_sources: bool = False) -> EarlierText:
+def earlier_text(past: RunSpec, stored: DataLocation) -> EarlierText:
     location = with_run_rules(stored, past)
     sources = [(_source_of(past), location)]
-    sources += [
-        (each.source, each.location) for each in location.mixed if all_sources or _is_taught(each.label)
-    ]
+    sources += [(each.source, each.location) for each in location.mixed if _is_taught(each.label)]
     pins = [held_out_passages(*each, is_mixed=bool(location.mixed)) for each in sources]
     documents = (each for pair in sources for _, each in documents_of(UserData(*pair, ReadReport())))
     return EarlierText(documents, pins)
@@ -181,7 +175,7 @@ def pinned(
     summary = inspect_location(location)
     section = (
         DataToShare(folder)
-        .pinned_in(with_shared_data(spec, None), location, summary, pretrained, runs_folder)
+        .pinned_in(with_shared_data(spec, None), location, summary, pretrained, runs_folder, is_checked=True)
         .shared_data
     )
     assert section is not None

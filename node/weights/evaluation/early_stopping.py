@@ -78,9 +78,9 @@ class EarlyStopping:
             )
         if isinstance(self._schedule.plan(), Finished):
             raise already_finished()
-        if in_s is None:
+        if in_s is None and not cancel:
             in_s = min(pace.short_decay_s(), self._agreed_s(merger))
-        self.requests.ask(math.inf if cancel else in_s)
+        self.requests.ask(math.inf if cancel or in_s is None else in_s)
         return self.requested(merger)
 
     def requested(self, merger: Merger) -> FinishVotes:

@@ -3,54 +3,22 @@
 import json
 import re
 from collections import Counter
-from pathlib import Path
 
 import pytest
 from msgspec.structs import replace
 
-from gossamer.cli.common import CommandContext
 from gossamer.cli.exit_codes import ExitCode
 from gossamer.node.changes import planning
-from gossamer.node.changes.entering import delete_withdrawn
 from gossamer.node.daemon.monitoring.milestones import Milestones
 from gossamer.node.planning import text_checks
-from gossamer.node.rules.following import first_round, following
-from gossamer.node.rules.plans import changes_of
 from gossamer.node.runs.lineage import stated_sources
 from gossamer.node.runs.past_runs import past_run
 from gossamer.node.status import EMPTY_STATUS, NoticeStatus
-from gossamer.training.spec.follows import Change
-from gossamer.training.spec.run_spec import spec_as_toml, spec_from_bytes
+from gossamer.training.spec.run_spec import spec_as_toml
+from tests.cli.changes.changing import NEW, OLD, THIRD, changed, files_in
+from tests.cli.changes.changing import running as running
 from tests.cli.commands.planning.new_models import starts as starts
 from tests.cli.commands.planning.taught_runs import started, text_of, write
-from tests.cli.fake_node import MERGE
-
-OLD, NEW, THIRD = range(1000, 1600), range(2000, 2300), range(3000, 3300)
-
-
-@pytest.fixture
-def running(gossamer, home, monkeypatch):
-    """A function that starts a run, and returns it with the list of the specs that its node is asked to decide."""
-    asked = []
-
-    def request(_, method, params, **__):
-        spec = past_run(home, run := home.last_run()).spec
-        if method == "status":
-            facts = {"peer": spec.founder, "phase": "training", "steps_total": 100, "remaining_s": 600.0}
-            return replace(EMPTY_STATUS, run_id=run.hex(), last_merge=MERGE, **facts)
-        asked.append(spec_from_bytes(params.spec))
-        return {"run": "0" * 64, "steps": asked[-1].train.steps}
-
-    def start(*options, data="text"):
-        write("text/old.txt", text_of(OLD))
-        done = gossamer(
-            "train", "new", "first.toml", "--model=model", "--lora", f"--data={data}", "--steps=100", *options
-        )
-        assert done.code == ExitCode.OK, done.err
-        monkeypatch.setattr(CommandContext, "request", request)
-        return started(home, "first.toml", data), asked
-
-    return start
 
 
 @pytest.mark.parametrize(
@@ -122,30 +90,12 @@ def test_it_shows_the_change_and_its_cost_and_asks(gossamer, running):
         assert error in gossamer("train", "change", *options, "--yes").err
 
 
-def changed(gossamer, home, asked, *options):
-    """Make a change, enter its plan as a node would, and return the command's output and the plan."""
-    before = past_run(home, home.last_run())
-    done = gossamer("train", "change", *options, "--yes")
-    assert done.code == ExitCode.OK, done.err
-    follows = following(before.spec, first_round(before.spec), 0)
-    change = Change(plan=before.id.hex(), at=0, what="", step=0, merges=0)
-    spec = replace(asked[-1], follows=replace(follows, changes=(*changes_of(before.spec), change)))
-    write("next.toml", spec_as_toml(spec))
-    run = started(home, "next.toml", data=home.run_folder(before.id) / "data")
-    delete_withdrawn(home, past_run(home, home.last_run()).spec)
-    return done.err, run, spec
-
-
 def labels_of(spec):
     return [each.label for each, _ in spec.shared_sources]
 
 
 def has_copy(home, number):
     return any(text_of([number]).strip().encode() in each.read_bytes() for each in files_in(home))
-
-
-def files_in(home):
-    return filter(Path.is_file, home.data_folder.rglob("*"))
 
 
 def test_sources_are_added_reweighted_and_withdrawn_one_after_another(gossamer, home, running):

@@ -41,7 +41,7 @@ async def stop(node):
 
 
 async def plan(founder, public):
-    Path("text").mkdir()
+    Path("text").mkdir(exist_ok=True)
     write_text(Path("text/first.jsonl"), "file", 2000)
     save_model(Path("model"), "llama")
     options = ("--model=model", "--lora", "--data=text", "--share-data", "--context=32", f"--steps={STEPS}")
