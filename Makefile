@@ -2,7 +2,7 @@
 SHELL := /bin/bash
 .SHELLFLAGS := -euo pipefail -c
 .DELETE_ON_ERROR:
-.PHONY: install wheels demo docs test test-system test-slow test-gpu test-cuda cuda-environment test-windows test-cpus test-lowest test-newest test-transformers check unit processes simulations stand-in bench experiments one-byte-tuning worth campaign homes clean
+.PHONY: install wheels demo docs test test-system test-slow test-gpu test-cuda test-windows test-cpus test-lowest test-newest test-transformers check unit processes simulations stand-in bench experiments one-byte-tuning worth campaign homes clean
 
 # Without cached bytecode, every test process would compile all test files and parts of transformers again.
 unexport PYTHONDONTWRITEBYTECODE
@@ -64,12 +64,10 @@ test-gpu: $(READY)  ## gossamer doctor --gpu, then the device tests and a compar
 
 # For some cards or cases: make test-cuda CARDS=rtx-2070 ARGS='-k streamed'
 test-cuda: CARDS ?= $(shell $(PYTHON) -B -c 'from tests.cuda.cards import CARDS; print(*CARDS)')
-test-cuda: cuda-environment  ## the trainer on cuda without a GPU, against a driver that computes nothing; Linux only
-	@status=0; for card in $(CARDS); do echo "== $$card"; \
-		OMP_NUM_THREADS=1 $(CUDA_VENV)/bin/python -m tests.cuda $$card pytest -qs -p no:logging --confcutdir tests/cuda tests/cuda $(ARGS) || status=1; \
+test-cuda:  ## the trainer on cuda without a GPU, against a driver that computes nothing; Linux only
+	@status=0; for card in $(CARDS); do venv=$(CUDA_VENV)/$$($(PYTHON) -B -m tests.cuda.cards $$card); echo "== $$card in $$venv"; \
+		$(MAKE) -s $$venv/.ready && OMP_NUM_THREADS=1 $$venv/bin/python -m tests.cuda $$card pytest -qs -p no:logging --confcutdir tests/cuda tests/cuda $(ARGS) || status=1; \
 	done; exit $$status
-
-cuda-environment: $(CUDA_VENV)/.ready
 
 test-cpus: PLATFORMS := manylinux_2_28_x86_64 manylinux_2_28_aarch64
 test-cpus: wheels  ## the kernels of the Linux wheels give equal results on ARM and older x86 CPUs, under qemu
@@ -165,11 +163,11 @@ $(DOCS_VENV)/.ready: pyproject.toml constraints.txt
 	$(DOCS_VENV)/bin/python -m pip install --quiet --disable-pip-version-check --no-compile -c constraints.txt -r $(DOCS_VENV)/requirements.txt
 	touch $@
 
-# Like the README's command, this installs the newest versions that pyproject.toml allows. PyPI's torch is a CUDA build.
-$(CUDA_VENV)/.ready: pyproject.toml
-	test -x $(CUDA_VENV)/bin/python || $(PYTHON) -m venv $(CUDA_VENV)
-	$(CUDA_VENV)/bin/python -m pip install --quiet --disable-pip-version-check uv
-	$(CUDA_VENV)/bin/uv pip install --quiet --upgrade --python $(CUDA_VENV)/bin/python -r pyproject.toml --extra huggingface pytest pytest-timeout pytest-trio
+# The folder names the version of torch, whose build on PyPI is for CUDA. All else is as new as pyproject.toml allows.
+$(CUDA_VENV)/%/.ready: pyproject.toml
+	test -x $(@D)/bin/python || $(PYTHON) -m venv $(@D)
+	$(@D)/bin/python -m pip install --quiet --disable-pip-version-check uv
+	$(@D)/bin/uv pip install --quiet --upgrade --python $(@D)/bin/python -r pyproject.toml --extra huggingface torch==$* pytest pytest-timeout pytest-trio
 	touch $@
 
 $(WHEELS_VENV)/.ready: constraints.txt

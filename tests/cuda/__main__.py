@@ -1,6 +1,6 @@
 """Runs a Python module on ``cuda`` without a GPU, against a driver that computes nothing.
 
-    .venv-cuda/bin/python -m tests.cuda CARD MODULE [ARGUMENTS]
+    .venv-cuda/VERSION/bin/python -m tests.cuda CARD MODULE [ARGUMENTS]
 
 The processes that it starts get the same driver. CONTRIBUTING.md says what this can and cannot show.
 """

@@ -9,7 +9,7 @@ import sysconfig
 import tempfile
 from pathlib import Path
 
-from tests.cuda.cards import Card
+from tests.cuda.cards import DRIVER, Card
 
 PACKAGES = Path(sysconfig.get_path("platlib"))
 CACHE = Path(sys.prefix, "empty-driver")
@@ -25,13 +25,12 @@ KEPT = re.compile(r"cudaGetError\w+|cu(blas|solver)\w*Get(Status\w+|Version\w*|P
 
 BUILT_ARCHITECTURES = (75, 80, 86, 90, 100, 120)
 """Those of PyTorch's CUDA 13 build. An older card gets the first, although it would need another build."""
-DRIVER_VERSION = "595.71"
 
 
 def driver_folder(card: Card) -> Path:
     """Return a folder with the library and an ``nvidia-smi``. It is rebuilt if the sources or PyTorch have changed."""
     if not (PACKAGES / "torch/lib/libtorch_cuda.so").exists() or not HEADERS[0].exists():
-        sys.exit("this Python has no CUDA 13 build of PyTorch; create one with: make cuda-environment")
+        sys.exit("this Python has no CUDA 13 build of PyTorch; create one with: make test-cuda")
     inputs = [card, SOURCE.read_text(), Path(__file__).read_text(), sorted(PACKAGES.glob("torch-*"))]
     folder = CACHE / hashlib.sha256(repr(inputs).encode()).hexdigest()[:16]
     if not folder.exists():
@@ -72,7 +71,7 @@ def _write_nvidia_smi(card: Card, file: Path) -> None:
     file.write_text(
         '#!/bin/sh\ncase "$1" in\n'
         f"*memory.free) echo 'GPU-00000000-0000-0000-0000-000000000000, {int(card.free_gib * 1024)} MiB' ;;\n"
-        f"*) echo '{card.name}, {DRIVER_VERSION}, {card.capability / 10}' ;;\n"
+        f"*) echo '{card.name}, {DRIVER}.71, {card.capability / 10}' ;;\n"
         "esac\n"
     )
     file.chmod(0o755)

@@ -1,9 +1,14 @@
-"""The cards that the empty driver can imitate."""
+"""The cards that the empty driver can imitate. As a program, it prints the version of PyTorch for one of them."""
 
 import os
+import sys
 from dataclasses import dataclass
+from unittest import mock
+
+from gossamer.training.devices.torch_builds import Gpu, build_for, uv_arguments
 
 CARD_VARIABLE = "EMPTY_DRIVER_CARD"
+DRIVER = 595
 
 
 @dataclass(frozen=True)
@@ -22,6 +27,13 @@ class Card:
         """Triton does not support older cards. Its build for Linux stands in for that for Windows."""
         return self.capability >= 70
 
+    @property
+    def torch(self) -> str:
+        """The version that the installer chooses. Its CUDA 13 build for Linux stands in for the others."""
+        build = build_for(Gpu("NVIDIA", self.name, DRIVER, divmod(self.capability, 10)))
+        with mock.patch.object(sys, "platform", "win32" if self.is_on_windows else "linux"):
+            return uv_arguments(build)[0].removeprefix("torch==")
+
 
 CARDS = {
     "rtx-4090": Card("GeForce RTX 4090", 89, free_gib=23, processors=128),
@@ -34,3 +46,7 @@ CARDS = {
 
 def current_card() -> Card:
     return CARDS[os.environ[CARD_VARIABLE]]
+
+
+if __name__ == "__main__":
+    print(CARDS[sys.argv[1]].torch)

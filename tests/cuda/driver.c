@@ -5,7 +5,9 @@
  */
 #define _GNU_SOURCE
 #include <dlfcn.h>
+#include <pthread.h>
 #include <stdatomic.h>
+#include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
 #include <sys/mman.h>
@@ -113,6 +115,40 @@ cudaError_t cudaGetDriverEntryPointByVersion(const char *name, void **function, 
     return cudaSuccess;
 }
 
+/* --- the memory that graphs use ---
+ *
+ * The arguments of PyTorch's own kernels are opaque, so only those of cuBLAS, of Triton and of copies are known.
+ */
+
+struct graph {
+    const char **addresses;
+    size_t count, room;
+    const char *freed;
+    struct graph *next;
+};
+
+static pthread_mutex_t graphs_lock = PTHREAD_MUTEX_INITIALIZER;
+static struct graph *graphs;
+/* While a stream is recorded, the first graph is its own. Any thread may add to it, as autograd's does. */
+static _Atomic(cudaStream_t) recorded_stream;
+
+static void note_use(cudaStream_t stream, const void *address) {
+    if (!address || !stream || stream != recorded_stream) return;
+    pthread_mutex_lock(&graphs_lock);
+    if (graphs->count == graphs->room)
+        graphs->addresses = realloc(graphs->addresses, (graphs->room = 2 * graphs->room + 64) * sizeof(char *));
+    graphs->addresses[graphs->count++] = address;
+    pthread_mutex_unlock(&graphs_lock);
+}
+
+static void note_free(const char *block, size_t size) {
+    pthread_mutex_lock(&graphs_lock);
+    for (struct graph *graph = graphs; graph; graph = graph->next)
+        for (size_t i = 0; i < graph->count && !graph->freed; i++)
+            if (graph->addresses[i] >= block && graph->addresses[i] < block + size) graph->freed = graph->addresses[i];
+    pthread_mutex_unlock(&graphs_lock);
+}
+
 /* --- memory --- */
 
 static atomic_size_t allocated_bytes;
@@ -146,6 +182,7 @@ cudaError_t cudaMalloc(void **block, size_t size) {
 cudaError_t cudaFree(void *block) {
     if (!block) return cudaSuccess;
     size_t *header = (size_t *)((char *)block - PAGE_BYTES);
+    note_free(block, *header);
     allocated_bytes -= *header;
     munmap(header, PAGE_BYTES + *header);
     return cudaSuccess;
@@ -163,12 +200,15 @@ cudaError_t cudaFreeHost(void *block) {
 /* PyTorch's C++ code reads small counts and status codes, which become 0. values.py fills whole tensors. */
 cudaError_t cudaMemcpyAsync(void *target, const void *source, size_t size, enum cudaMemcpyKind kind, cudaStream_t stream) {
     if (kind == cudaMemcpyDeviceToHost && size <= ZEROED_BYTES_MAX) memset(target, 0, size);
+    note_use(stream, target);
+    note_use(stream, source);
     return cudaSuccess;
 }
 
 /* Triton asks this about every argument of a kernel. */
 CUresult cuPointerGetAttribute(void *value, CUpointer_attribute attribute, CUdeviceptr pointer) {
     if (attribute == CU_POINTER_ATTRIBUTE_DEVICE_POINTER) *(CUdeviceptr *)value = pointer;
+    note_use(recorded_stream, (void *)pointer);
     return CUDA_SUCCESS;
 }
 
@@ -198,18 +238,18 @@ static atomic_long waits;
 
 long empty_driver_waits(void) { return waits; }
 
-/* As on a real card, a thread that records a graph cannot wait. */
-static _Thread_local cudaStream_t recorded_stream;
+/* During a recording, nobody can wait for its stream or the whole device, and its own thread for nothing. */
+static _Thread_local int is_recording;
 static atomic_ullong recordings;
 
-cudaError_t cudaDeviceSynchronize(void) {
+cudaError_t cudaStreamSynchronize(cudaStream_t stream) {
     waits++;
-    return recorded_stream ? cudaErrorStreamCaptureUnsupported : cudaSuccess;
+    return is_recording || (stream && stream == recorded_stream) ? cudaErrorStreamCaptureUnsupported : cudaSuccess;
 }
 
-cudaError_t cudaStreamSynchronize(cudaStream_t stream) { return cudaDeviceSynchronize(); }
+cudaError_t cudaDeviceSynchronize(void) { return cudaStreamSynchronize(recorded_stream); }
 
-cudaError_t cudaEventSynchronize(cudaEvent_t event) { return cudaDeviceSynchronize(); }
+cudaError_t cudaEventSynchronize(cudaEvent_t event) { return cudaStreamSynchronize(NULL); }
 
 cudaError_t cudaEventElapsedTime(float *milliseconds, cudaEvent_t start, cudaEvent_t end) {
     *milliseconds = 25; /* Inductor's autotuner repeats a kernel until about this much time has passed. */
@@ -230,14 +270,22 @@ cudaError_t cudaStreamGetCaptureInfo(cudaStream_t stream, enum cudaStreamCapture
 }
 
 cudaError_t cudaStreamBeginCapture(cudaStream_t stream, enum cudaStreamCaptureMode mode) {
+    struct graph *graph = calloc(1, sizeof *graph);
+    pthread_mutex_lock(&graphs_lock);
+    graph->next = graphs;
+    graphs = graph;
+    pthread_mutex_unlock(&graphs_lock);
     recorded_stream = stream;
+    is_recording = 1;
     recordings++;
     return cudaSuccess;
 }
 
 cudaError_t cudaStreamEndCapture(cudaStream_t stream, cudaGraph_t *graph) {
     recorded_stream = NULL;
-    MAKES_HANDLE(graph)
+    is_recording = 0;
+    *graph = (cudaGraph_t)graphs;
+    return cudaSuccess;
 }
 
 cudaError_t cudaGraphGetNodes(cudaGraph_t graph, cudaGraphNode_t *nodes, size_t *count) {
@@ -245,8 +293,25 @@ cudaError_t cudaGraphGetNodes(cudaGraph_t graph, cudaGraphNode_t *nodes, size_t 
     return cudaSuccess;
 }
 
-cudaError_t cudaGraphInstantiateWithFlags(cudaGraphExec_t *ready, cudaGraph_t graph, unsigned long long flags)
-    MAKES_HANDLE(ready)
+cudaError_t cudaGraphInstantiateWithFlags(cudaGraphExec_t *ready, cudaGraph_t graph, unsigned long long flags) {
+    *ready = (cudaGraphExec_t)graph;
+    return cudaSuccess;
+}
+
+cudaError_t cudaGraphLaunch(cudaGraphExec_t ready, cudaStream_t stream) {
+    const char *freed = ((struct graph *)ready)->freed;
+    if (freed) fprintf(stderr, "empty driver: a graph is replayed, and its memory at %p has been freed\n", freed);
+    return freed ? cudaErrorIllegalAddress : cudaSuccess;
+}
+
+cudaError_t cudaGraphExecDestroy(cudaGraphExec_t ready) {
+    struct graph *graph = (struct graph *)ready;
+    pthread_mutex_lock(&graphs_lock);
+    free(graph->addresses);
+    *graph = (struct graph){.next = graph->next};
+    pthread_mutex_unlock(&graphs_lock);
+    return cudaSuccess;
+}
 
 cudaError_t cudaDeviceGetStreamPriorityRange(int *lowest, int *highest) {
     *lowest = 0;
@@ -280,6 +345,34 @@ cudaError_t cudaOccupancyMaxActiveBlocksPerMultiprocessorWithFlags(int *blocks, 
 
 cudaError_t cudaOccupancyMaxActiveBlocksPerMultiprocessor(int *blocks, const void *kernel, int threads, size_t shared_bytes) {
     return cudaOccupancyMaxActiveBlocksPerMultiprocessorWithFlags(blocks, kernel, threads, shared_bytes, 0);
+}
+
+/* Each thread has its own handle of cuBLAS. */
+static _Thread_local cudaStream_t product_stream;
+
+int cublasSetStream_v2(void *library, cudaStream_t stream) {
+    product_stream = stream;
+    return 0;
+}
+
+int cublasSetWorkspace_v2(void *library, void *workspace, size_t size) {
+    note_use(product_stream, workspace);
+    return 0;
+}
+
+int cublasGemmEx(void *library, int a_order, int b_order, int m, int n, int k, void *alpha, void *a, int a_type,
+                 int a_stride, void *b, int b_type, int b_stride, void *beta, void *c) {
+    void *used[] = {a, b, c};
+    for (int i = 0; i < 3; i++) note_use(product_stream, used[i]);
+    return 0;
+}
+
+int cublasLtMatmul(void *library, void *product, void *alpha, void *a, void *a_layout, void *b, void *b_layout,
+                   void *beta, void *c, void *c_layout, void *d, void *d_layout, void *algorithm, void *workspace,
+                   size_t size, cudaStream_t stream) {
+    void *used[] = {a, b, c, d, workspace};
+    for (int i = 0; i < 5; i++) note_use(stream, used[i]);
+    return 0;
 }
 
 int cublasLtMatmulAlgoGetHeuristic(void *library, void *product, void *a, void *b, void *c, void *d, void *preference,

@@ -1,6 +1,6 @@
 """Counts the operations and bytes of every kernel in a step of the README's job, and times them for an RTX 4090.
 
-    .venv-cuda/bin/python -m tests.cuda rtx-4090 tests.cuda.traced_step [GB]
+    .venv-cuda/2.16.0/bin/python -m tests.cuda rtx-4090 tests.cuda.traced_step [GB]
 
 A kernel takes the time of its operations or of its bytes, whichever is longer. Copies on other streams overlap the
 update. Nothing is charged for the host. The rates are those that docs/RESULTS.md lists.

@@ -19,7 +19,8 @@ from torch.utils._pytree import tree_flatten, tree_leaves, tree_unflatten
 
 from gossamer.training.devices import agreement
 
-DEVICES = ("cuda",)
+DEVICES = () if torch.version.hip else ("cuda",)
+"""ROCm 7.2 is reported to replay graphs with stale values now and then."""
 SHAPES_MAX = 48
 """With more shapes of inputs, recording would take longer than it saves."""
 SHORTAGES_MAX = 3
@@ -78,6 +79,9 @@ class Graphs:
     def release(self) -> bool:
         """Free the pool, and return whether there was one. Later passes are recorded again."""
         had_pool, self._pool = self._pool is not None, None
+        if had_pool and self.device.type == "cuda":
+            # With expandable segments, the allocator would wait only for the stream that has recorded.
+            torch.cuda.current_stream(self.device).synchronize()
         self._replays.clear()
         self._buffers.clear()
         if had_pool or self.is_on:  # An ordinary pass has left its memory in the cache of the graphs' stream.
@@ -157,14 +161,20 @@ def rehearsed(work: Replay, device: torch.device, *, is_watched: bool = True) ->
 
 
 def recorded(work: Replay, device: torch.device, pool: Any) -> Replay:
-    """Record ``work`` without doing it. The device may meanwhile run what it was given before."""
+    """Record ``work`` without doing it. The device may meanwhile run what it was given before.
+
+    PyTorch 2.14 keeps a cuBLAS workspace for each stream, and frees it when any graph of that stream ends. Each
+    recording therefore takes a new one from its pool, and leaves it to no other work.
+    """
     graph = torch.cuda.CUDAGraph()
     with _on_own_stream(device):
+        torch._C._cuda_clearCublasWorkspaces()
         graph.capture_begin(pool, capture_error_mode="thread_local")
         try:
             result = work()
         finally:
             graph.capture_end()
+            torch._C._cuda_clearCublasWorkspaces()
     return lambda: graph.replay() or result  # type: ignore[func-returns-value]
 
 

@@ -12,6 +12,7 @@ from typing import Literal
 
 import torch
 
+from gossamer.training.devices import graphs
 from gossamer.training.devices.capabilities import DeviceCapabilities
 from gossamer.training.inner.memory.memory_estimate import host_memory_needed, memory_needed, update_bytes
 from gossamer.training.inner.memory.memory_plan import (
@@ -225,7 +226,7 @@ def _draft(
         fast_paths=preferences.fast_paths,
         forward_only=preferences.forward_only,
         device=machine.device,
-        records=machine.device == "cuda" and preferences.fast_paths and _has_fixed_shapes(workload),
+        records=machine.device in graphs.DEVICES and preferences.fast_paths and _has_fixed_shapes(workload),
     )
 
 
