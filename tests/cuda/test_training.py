@@ -5,6 +5,7 @@ import math
 import pytest
 import torch
 from msgspec.structs import replace
+from torch._dynamo.output_graph import OutputGraph
 
 from benchmarks.memory import cards
 from benchmarks.memory.models import MODELS, SMOLLM2_360M, continued_pretraining_spec
@@ -105,8 +106,16 @@ def test_one_graph_serves_a_layer_for_any_documents(card, tmp_path, monkeypatch)
     config, spec = SMOLLM2_360M | {"num_hidden_layers": 2}, fine_tuning()
     spec = replace(spec, train=replace(spec.train, batch=1, accumulate=1))
     torch._dynamo.utils.counters.clear()
+    code, compile_graph = [], OutputGraph.call_user_compiler
+    monkeypatch.setattr(
+        OutputGraph,
+        "call_user_compiler",
+        lambda own, graph, *rest: code.append(graph.code) or compile_graph(own, graph, *rest),
+    )
     trainer = member_of(spec, config, tmp_path, base_precision="8bit", compile=True).trainer
     assert not torch._dynamo.utils.counters["graph_break"]
+    assert {"flex_attention" in each for each in code} >= {card.is_on_windows}
+    assert not any("sort" in each for each in code)
     counts, lengths_of, set_stance = set(), packed_attention.document_lengths, torch.compiler.set_stance
     monkeypatch.setattr(
         packed_attention, "document_lengths", lambda rows: counts.add(len(found := lengths_of(rows))) or found
@@ -140,8 +149,10 @@ def test_a_sliding_window_needs_no_dense_mask(card, tmp_path, monkeypatch):
     config |= {"model_type": "mistral", "architectures": ["MistralForCausalLM"]}
     member, masks, build = member_of(fine_tuning(), config, tmp_path), [], Documents.__init__
 
-    def counting(self, lengths, offsets, row_length, dense_mask, window):
-        build(self, lengths, offsets, row_length, lambda: masks.append(window) or dense_mask(), window)
+    def counting(self, lengths, offsets, row_length, dense_mask, window, blocks=None):
+        build(
+            self, lengths, offsets, row_length, lambda: masks.append(window) or dense_mask(), window, blocks
+        )
 
     monkeypatch.setattr(Documents, "__init__", counting)
     member.train_and_merge()

@@ -103,7 +103,7 @@ def test_a_sliding_window_needs_no_dense_mask(tmp_path, monkeypatch):
     plain, trainer = gradient_of(run.trainer("cpu", fast_paths=False))[1], run.trainer("cpu")
     windows, build = [], Documents.__init__
 
-    def without_mask(self, lengths, offsets, row_length, _, window):
+    def without_mask(self, lengths, offsets, row_length, _, window, _blocks=None):
         windows.append(window)
         build(self, lengths, offsets, row_length, without_a_kernel, window)
 
@@ -221,8 +221,11 @@ def test_the_kernels_for_cuda_accept_their_arguments(kernel):
 @pytest.mark.parametrize("window", [None, 40, 300])
 @pytest.mark.parametrize("lengths", [[1024], [70, 1, 150, 35, 0, 0], [128, 128, 512, 256], [1] * 64 + [700]])
 def test_flex_attention_visits_exactly_the_blocks_that_hold_visible_pairs(lengths, window):
-    offsets, tokens = Documents.of(lengths, CPU).offsets, torch.arange(1024)
-    mask = flex_documents.block_mask(flex_documents.first_visible(offsets, 1024, window))
+    lengths = [*lengths, 300] if sum(lengths) <= 512 else lengths
+    mask, tokens = (
+        flex_documents.Blocks.of(Documents.of(lengths, CPU).offsets, window).mask(),
+        torch.arange(1024),
+    )
     parts = [*lengths, 1024 - sum(lengths)]
     visible = torch.block_diag(*(packed_attention._visible(each, window) for each in parts))
     assert torch.equal(mask.mask_mod(0, 0, tokens[:, None], tokens), visible)

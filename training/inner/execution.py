@@ -15,7 +15,7 @@ from gossamer.training.data.batches.windows import IGNORE_INDEX, Batch, uploaded
 from gossamer.training.devices.allocator import shape_multiple
 from gossamer.training.inner.memory.memory_plan import MemoryPlan
 from gossamer.training.models.forward.packed_attention import Bounds
-from gossamer.training.models.forward.packed_inputs import PackedInputs, looked_up
+from gossamer.training.models.forward.packed_inputs import PackedInputs, looked_up, sliding_window_of
 from gossamer.training.models.streaming.layer_stream import Streaming
 
 SPARSE_LOGITS_BELOW = 0.875
@@ -62,8 +62,12 @@ def completed(batch: Batch, model: Any, device: torch.device, context: int = 0) 
             inputs, targets = _lengthened(inputs, targets, context)
         multiple = -(-inputs.tokens.numel() // LOGIT_COUNTS) if context else shape_multiple(device)
         indices, targets = _with_targets(targets, multiple)
-        bounds = None if inputs.positions is None else Bounds.of(inputs.positions, is_fixed=bool(context))
-        inputs = inputs._replace(logit_indices=indices, bounds=bounds, rows=looked_up(model, inputs.tokens))
+        if inputs.positions is not None:
+            window = sliding_window_of(model)
+            inputs = inputs._replace(
+                bounds=Bounds.of(inputs.positions, is_fixed=bool(context), window=window)
+            )
+        inputs = inputs._replace(logit_indices=indices, rows=looked_up(model, inputs.tokens))
     result: Batch = tree_map_only(Tensor, lambda each: uploaded(each, device), (inputs, targets))
     return result
 

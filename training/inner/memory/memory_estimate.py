@@ -13,6 +13,7 @@ from gossamer.training.inner.memory.memory_plan import MemoryPlan
 from gossamer.training.inner.memory.state_place import VISITING_VALUES
 from gossamer.training.inner.workload import ParameterCount, Workload
 from gossamer.training.models.formats.table import FORMATS, plain_dtype
+from gossamer.training.models.forward.packed_attention import slots_for
 
 MXFP4_BYTES = 0.5 + 1 / 32
 
@@ -49,6 +50,9 @@ FP32_ATTENTION_BYTES = 16
 
 TEMPORARY_BYTES = 10
 """Bytes per value of a layer's widest tensor, for the gradients and fp32 copies that exist at one time."""
+
+FLASH_TILE, SHORT_DOCUMENT_TOKENS = 128, 16
+"""The plan has room for documents of a single sentence."""
 
 OUTSIDE_LAYERS_BYTES = 20
 """Bytes per token and unit of width for the embeddings, the final normalization and their gradients."""
@@ -198,6 +202,8 @@ def _weight_copies(workload: Workload, plan: MemoryPlan) -> int:
 def _activation_bytes(machine: DeviceCapabilities, workload: Workload, plan: MemoryPlan) -> int:
     tokens, layers = plan.rows * workload.context, len(workload.layers)
     saved, temporary = (tokens * size for size in _layer_bytes_per_token(machine, workload, plan))
+    if machine.device == "cuda" and machine.fast_bf16 and workload.pretrained and plan.fast_paths:
+        temporary = max(temporary, _flash_attention_bytes(workload, tokens))
     loss = tokens * workload.width * OUTSIDE_LAYERS_BYTES + _loss_bytes(workload, tokens)
     if plan.forward_only and not plan.stream_from:
         return max(temporary, loss)
@@ -210,6 +216,11 @@ def _activation_bytes(machine: DeviceCapabilities, workload: Workload, plan: Mem
     kept = pass_tokens * (inputs * workload.width * stream_bytes + workload.context)
     # The stored activations are freed before the first layer is recomputed.
     return kept + max(saved + temporary, plan.stored_layers * saved + max(temporary, loss))
+
+
+def _flash_attention_bytes(workload: Workload, tokens: int) -> int:
+    """Its backward pass sums the queries' gradients in fp32, with a whole tile for each document, even an empty one."""
+    return 4 * workload.width * (tokens + FLASH_TILE * slots_for(tokens // SHORT_DOCUMENT_TOKENS))
 
 
 def _evaluation_bytes(machine: DeviceCapabilities, workload: Workload, plan: MemoryPlan) -> int:

@@ -25,6 +25,7 @@ from torch.nn import functional as F
 from gossamer.training.devices import agreement
 from gossamer.training.devices.capabilities import gpu_multiplies_bf16
 from gossamer.training.devices.compiler import compiler_obstacle
+from gossamer.training.models.forward.flex_documents import Blocks, attend
 from gossamer.training.models.forward.grouped_attention import attention_dtype
 from gossamer.training.models.huggingface import attention_registries, masking_module
 
@@ -32,8 +33,7 @@ CHECKED_LENGTHS = (70, 1, 150, 35)
 """The documents with which kernels are checked. They start and end inside the kernels' tiles."""
 CHECKED_WINDOW = 40
 PADDING_FACTOR_MAX = 4
-DOCUMENTS_MIN, DOCUMENTS_FACTOR = 16, 4
-"""In fixed shapes, empty documents fill their number up to 16, 64, 256 and so on."""
+DOCUMENTS_MIN = 16
 
 log = structlog.get_logger()
 
@@ -52,15 +52,18 @@ class Bounds(NamedTuple):
     """The index of each document's first token, followed by the number of tokens. In int32."""
     lengths: tuple[int, ...] | None
     """None in fixed shapes, where the host must not know them."""
+    blocks: tuple[Blocks, ...] = ()
 
     @classmethod
-    def of(cls, positions_BT: Tensor, *, is_fixed: bool = False) -> Bounds:
-        """The offsets are on the device of ``positions_BT``."""
-        lengths, slots = document_lengths(positions_BT), DOCUMENTS_MIN
-        while slots < len(lengths):
-            slots *= DOCUMENTS_FACTOR
-        empty = [0] * (slots - len(lengths)) if is_fixed else []
-        return cls(_offsets_of([*lengths, *empty], positions_BT.device), None if is_fixed else tuple(lengths))
+    def of(cls, positions_BT: Tensor, *, is_fixed: bool = False, window: int | None = None) -> Bounds:
+        """The tensors are on the device of ``positions_BT``. ``window`` is that of the model's sliding layers."""
+        lengths = document_lengths(positions_BT)
+        empty = [0] * (slots_for(len(lengths)) - len(lengths)) if is_fixed else []
+        offsets, device = _offsets_of([*lengths, *empty], torch.device("cpu")), positions_BT.device
+        windows = [None, window] if window and window < positions_BT.shape[1] else [None]
+        has_flex = flex_attention in _compilable.values()
+        blocks = tuple(Blocks.of(offsets, each).to(device) for each in windows if has_flex)
+        return cls(offsets.to(device), None if is_fixed else tuple(lengths), blocks)
 
 
 @dataclass(frozen=True, slots=True)
@@ -72,6 +75,8 @@ class Documents:
     dense_mask: Callable[[], Tensor | None]
     window: int | None
     """The number of tokens that each token sees, including itself, if a row is longer."""
+    blocks: Blocks | None = None
+    """Only probes and self-tests lack them."""
 
     @classmethod
     def of(cls, lengths: Sequence[int], device: torch.device, window: int | None = None) -> Documents:
@@ -89,6 +94,11 @@ class Documents:
         return len(lengths) * longest <= PADDING_FACTOR_MAX * sum(lengths) and longest <= (
             self.window or longest
         )
+
+
+def slots_for(documents: int) -> int:
+    """In fixed shapes, empty documents fill their number up to a power of two."""
+    return max(DOCUMENTS_MIN, 1 << (documents - 1).bit_length())
 
 
 def _offsets_of(lengths: Sequence[int], device: torch.device) -> Tensor:
@@ -126,9 +136,8 @@ def flex_attention(
     query: Tensor, key: Tensor, value: Tensor, documents: Documents, scale: float | None
 ) -> Tensor:
     """Needs Triton, with which it is compiled at its first use."""
-    from gossamer.training.models.forward.flex_documents import attend
-
-    return attend(query, key, value, documents.offsets, documents.window, scale)
+    blocks = documents.blocks or Blocks.of(documents.offsets.cpu(), documents.window).to(query.device)
+    return attend(query, key, value, blocks, scale)
 
 
 FIXED_KERNELS = (flash_attention, flex_attention)
@@ -219,13 +228,14 @@ def _mask(original: Callable[..., Tensor | None], *args: Any, **options: Any) ->
     has_own_pattern = options.get("use_vmap") or "allow_is_bidirectional_skip" in options
     if attended is None or has_own_pattern or options.get("attention_mask") is not None:
         return dense_mask()
-    (offsets, lengths), length = attended[0], attended[1].shape[1]
+    (offsets, lengths, blocks), length = attended[0], attended[1].shape[1]
     window = size if 0 < (size := options.get("local_size") or 0) < length else None
     if window and window == getattr(options.get("config"), "attention_chunk_size", None):
         if window < max(lengths or [length]):  # Chunks do not slide.
             return dense_mask()
         window = None
-    return Documents(lengths, offsets, length, functools.cache(dense_mask), window)
+    own = next((each for each in blocks if each.window == window), None)
+    return Documents(lengths, offsets, length, functools.cache(dense_mask), window, own)
 
 
 def _attention(
@@ -246,13 +256,13 @@ def _attention(
     changes_scores = any(options.get(name) is not None for name in ("position_bias", "softcap"))
     is_plain = not (args or changes_scores or options.get("dropout")) and key.shape[2] == query.shape[2]
     heads = tuple((each.shape[1], each.shape[3]) for each in tensors)
-    attend = _attend_within_documents
+    within = _attend_within_documents
     if torch.compiler.is_compiling():
         if is_plain and (kernel := _compilable.get((given, heads, bool(attention_mask.window)))):
             return _through(kernel, tensors, attention_mask, given, options.get("scaling")), None
         # A graph would hold only for these documents' lengths.
-        attend = torch.compiler.disable(attend)  # type: ignore[no-untyped-call]
-    return attend(
+        within = torch.compiler.disable(within)  # type: ignore[no-untyped-call]
+    return within(
         original, module, tensors, attention_mask, given, heads if is_plain else None, args, options
     )
 

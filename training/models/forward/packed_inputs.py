@@ -127,6 +127,11 @@ def looked_up(model: Any, tokens: Tensor) -> tuple[Tensor, ...]:
     return rows_of(model.forward.host_tables, tokens)
 
 
+def sliding_window_of(model: Any) -> int | None:
+    window = getattr(model.config.get_text_config(), "sliding_window", None)
+    return window if isinstance(window, int) else None
+
+
 def output_head_of(model: Any) -> OutputHead | None:
     """Return the head that turns a ``skips_head`` result into logits, or None if the head cannot be separated."""
     head: OutputHead | None = model.forward.output_head
