@@ -11,6 +11,7 @@ AMPLE_TOKENS, AMPLE_TIME_SHARE = 1 << 19, 0.02
 USES = 4
 """A token of an ample pool is replayed this many times. The model would learn a smaller one by heart."""
 POOL_TOKENS_MAX = 1 << 22
+"""Beyond this, new texts replace the oldest."""
 POOL_BYTES_PER_TOKEN = 264
 
 
@@ -29,11 +30,11 @@ def tokens_per_step(spec: RunSpec) -> float:
 
 def disk_bytes(spec: RunSpec) -> int:
     replayed = spec.train.steps * tokens_per_step(spec)
-    return round(POOL_BYTES_PER_TOKEN * _needed(replayed))
+    return round(POOL_BYTES_PER_TOKEN * min(_needed(replayed), POOL_TOKENS_MAX))
 
 
 def _needed(replayed_tokens: float) -> float:
-    return min(replayed_tokens, max(AMPLE_TOKENS, replayed_tokens / USES), POOL_TOKENS_MAX)
+    return min(replayed_tokens, max(AMPLE_TOKENS, replayed_tokens / USES))
 
 
 def writing_time(

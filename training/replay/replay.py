@@ -63,6 +63,6 @@ class Replay:
             return None
         training_s, replayed = steps * self._steps_s[0], (steps + 1) * self._tokens_per_step
         seconds = writing_time(
-            self._share, training_s, self.pool.seconds, replayed, self.pool.tokens, progress
+            self._share, training_s, self.pool.seconds, replayed, self.pool.written, progress
         )
         return self._writer.passes(seconds) if seconds else None

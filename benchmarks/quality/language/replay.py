@@ -12,7 +12,6 @@ import tempfile
 import time
 from collections.abc import Sequence
 from contextlib import closing
-from functools import cached_property
 from pathlib import Path
 
 import numpy as np
@@ -135,12 +134,11 @@ class Trial:
         )
         return trainer
 
-    @cached_property
-    def former_answers(self) -> list[Writing]:
+    def former_answers(self, questions: Sequence[str]) -> list[Writing]:
         task = self.untrained.task
         assert isinstance(task, LanguageTask)
         with closing(ChatFormat(task.described)) as chat_format:
-            prompts = [prompt_of(chat_format, each) for each in ASKED]
+            prompts = [prompt_of(chat_format, each) for each in questions]
         writer = Writer(
             chat_format.tokenizer, Sampling(ends=frozenset(prompts[0].stop_tokens)), ANSWER_TOKENS
         )
@@ -177,7 +175,7 @@ def main(argv: Sequence[str] | None = None) -> None:
     for language in arguments.languages:
         trial = Trial(arguments.model, language, arguments.steps, arguments.seed, CONTEXT)
         judge = trial.untrained
-        before, answers = judge.document_losses().mean, trial.former_answers
+        before, answers = judge.document_losses().mean, trial.former_answers(ASKED)
         for run in arguments.runs:
             judge.write(trial.trained(arguments.dtype, has_replay=run == "with").read())
             gain = before - judge.document_losses().mean

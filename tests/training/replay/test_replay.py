@@ -132,8 +132,8 @@ def test_writing_takes_at_most_a_tenth_of_the_run(folder, steps):
     assert 0 < run.passes * PASS_S == run.trainer.replay.pool.seconds <= steps * STEP_S / 10
 
 
-@pytest.mark.parametrize(("batch_tokens", "is_filled"), [(12_000, False), (120_000, True)])
-def test_a_long_run_writes_for_a_fiftieth_of_its_time_and_stays_within_its_disk(batch_tokens, is_filled):
+@pytest.mark.parametrize(("batch_tokens", "is_fast"), [(12_000, False), (200_000, True)])
+def test_a_long_run_writes_to_its_end_for_at_most_a_fiftieth_of_its_time(batch_tokens, is_fast):
     step_s, batch_s, steps, writing_s, written = 14.0, 45.0, 30_000, 0.0, 0
     for step in range(1, steps):
         allowed_s = budget.writing_time(0.1, step * step_s, writing_s, step * 3640, written, step / steps)
@@ -141,8 +141,22 @@ def test_a_long_run_writes_for_a_fiftieth_of_its_time_and_stays_within_its_disk(
             writing_s, written = writing_s + seconds, written + batch_tokens
         assert writing_s <= step * step_s / 10 + batch_s
     assert round(writing_s) <= steps * step_s / 50
-    assert budget.AMPLE_TOKENS <= written <= budget.POOL_TOKENS_MAX + batch_tokens
-    assert (written >= budget.POOL_TOKENS_MAX) == is_filled
+    assert budget.AMPLE_TOKENS <= written <= steps * 3640 / budget.USES + batch_tokens
+    assert (written >= 0.99 * steps * 3640 / budget.USES) == is_fast
+
+
+def test_new_texts_replace_the_oldest_and_all_count_as_written(tmp_path, monkeypatch):
+    monkeypatch.setattr("gossamer.training.replay.pool.POOL_TOKENS_MAX", 64)
+    pool, reader = Pool(tmp_path), Pool(tmp_path)
+    for batch in range(7):
+        add_text(pool, 20)
+        if batch in (0, 4):
+            reader.refresh()
+    reader.refresh()
+    assert sorted(each.name for each in tmp_path.iterdir()) == [f"texts-{n}.safetensors" for n in (4, 5, 6)]
+    for each in (pool, reader, Pool(tmp_path)):
+        assert (each.tokens, each.written, each.seconds, each.batches) == (60, 140, 7.0, 7)
+        assert all(each.at(number).tokens.shape == (1, 20) for number in range(4))
 
 
 def test_the_sharpened_targets_of_an_earlier_release_are_replaced(folder):
