@@ -47,6 +47,7 @@ from gossamer.node.state.persistent_state import NodeState
 from gossamer.node.status import Phase
 from gossamer.node.trainer.handle import TrainerHandle
 from gossamer.p2p.transport import PeerId, Transport
+from gossamer.training.devices.card_report import CardReport
 from gossamer.training.one_byte.learner import ProbeLearner
 from gossamer.training.privacy.spent import PrivacySpent
 from gossamer.training.spec.run_spec import RunSpec
@@ -167,6 +168,10 @@ class Node[M: Mode]:
     @property
     def privacy(self) -> PrivacySpent | None:
         return self._learner.privacy if isinstance(self._learner, TrainerHandle) else None
+
+    @property
+    def card(self) -> CardReport | None:
+        return self._learner.card if isinstance(self._learner, TrainerHandle) else None
 
     @property
     def is_resting(self) -> bool:

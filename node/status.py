@@ -12,6 +12,7 @@ from gossamer.common.errors import GossamerError
 from gossamer.common.formatting import duration, format_bytes, pluralize, rough_duration
 from gossamer.gossip.presence.names import member_label
 from gossamer.node.version import VERSION
+from gossamer.training.devices.card_report import CardReport
 from gossamer.training.privacy.spent import PrivacySpent
 
 LABELS_MAX = 6
@@ -108,7 +109,7 @@ DiscardReason = Literal["rejected", "refused", "behind", "rollback", "branch"]
 DISCARD_REASONS: dict[str, str] = {
     "rejected": "rejected as outliers",
     "refused": "refused by the other members in several merges in a row",
-    "behind": "trained on weights that were too old",
+    "behind": "trained on weights that were too old, or by a trainer that failed",
     "rollback": "undone by a rollback or a skipped merge",
     "branch": "on a branch that the swarm dropped",
 }
@@ -683,6 +684,8 @@ class NodeStatus(msgspec.Struct, frozen=True, kw_only=True):
     """The most serious current problem and its fix; empty if there is none."""
     problems: list[str] = []
     device: str
+    card: CardReport | None = None
+    """How the built-in trainer computes its steps, and what the checks of its GPU have found. None on a CPU."""
     parameters: int
     parameters_trained: int | None = None
     """How many parameters are trained, merged and sent; None means all."""

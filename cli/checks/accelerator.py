@@ -8,6 +8,8 @@ import trio
 from gossamer.cli.checks.finding import CheckContext, Finding
 from gossamer.common.processes import ModuleQuery, NoAnswer
 from gossamer.common.system import shell
+from gossamer.node.trainer.card_faults import card_faults, faults_file
+from gossamer.training.devices.card_report import PATHS
 
 TEST_S_MAX = 80.0
 ERROR_MAX = 1e-3
@@ -42,7 +44,7 @@ async def check_accelerator(context: CheckContext) -> Sequence[Finding]:
     try:
         with trio.move_on_after(TEST_S_MAX):
             outcome = await query.ask_async(trio.run_process)
-            return [_interpret(outcome), *_compiler_warnings(outcome.compiler, context)]
+            return [_interpret(outcome), *_compiler_warnings(outcome.compiler, context), *_faults(context)]
     except NoAnswer as error:
         fix = 'install a torch build that matches the driver, or train on the CPU: device = "cpu" in config.toml'
         return [_failed(f"computing on {device} {error.what}", fix)]
@@ -77,6 +79,19 @@ def _compiler_warnings(obstacle: _SelfTestError | None, context: CheckContext) -
         return []
     return [
         Finding(check="accelerator", level="warn", found=obstacle.what, why=obstacle.why, fix=obstacle.fix)
+    ]
+
+
+def _faults(context: CheckContext) -> list[Finding]:
+    return [
+        Finding(
+            check="accelerator",
+            level="warn",
+            found=f"the card has computed wrong gradients with {PATHS[each.path]}",
+            why=each.why,
+            fix=f"undo any overclocking and update the driver; then delete {faults_file(context.home)}",
+        )
+        for each in card_faults(context.home)
     ]
 
 

@@ -23,6 +23,7 @@ from gossamer.common.system.access import create_private_file
 from gossamer.node.home.config import ConfigError
 from gossamer.node.runs.run_options import load_run_config
 from gossamer.node.status import NodeStatus
+from gossamer.node.trainer.card_faults import card_faults
 
 LOG_BYTES_MAX = 256 << 10
 """How much of the end of each log file is included."""
@@ -57,6 +58,8 @@ def write_bundle(
         add("findings.json", "the results of the checks", findings)
         add("versions.json", "the system, Python and the installed packages", _versions())
         add("settings.json", "the effective settings and their origins, secrets removed", _settings(context))
+        if faults := card_faults(context.home):
+            add("card-faults.json", "the paths on which the card has computed wrong gradients", faults)
         if context.home.privacy_folder.exists():
             return contents
         if status is not None:

@@ -156,6 +156,7 @@ def _detail_lines(status: NodeStatus) -> Lines:
         reading = None  # The result says what was read.
     return [
         ("train", _training_text(status)),
+        *([("card", status.card.text)] if status.card else []),
         *([("logged", _logged_text(status.logged))] if status.logged else []),
         *([("data", one_line(status.data))] if status.data else []),
         *([("read", _reading_text(reading, status.unit))] if reading else []),

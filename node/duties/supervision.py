@@ -14,6 +14,7 @@ from gossamer.node.rules.plans import last_undoable
 from gossamer.node.status import pause_text
 from gossamer.node.trainer.handle import TrainerHandle
 from gossamer.node.trainer.launcher import Launcher
+from gossamer.training.inner.checks.card_watch import WrongGradients, WrongPath
 from gossamer.training.inner.dropped_steps import NonFiniteGradients
 
 RESTARTS_MAX, HEALTHY_S = 3, 600.0
@@ -56,6 +57,12 @@ async def keep_trainer_running(mode: Supervised, launcher: Launcher, load: Load)
             failure = await launcher.wait_ended()
             continue
         restarts = 1 if trio.current_time() - started_s > HEALTHY_S else restarts + 1
+        if isinstance(failure, WrongGradients):
+            # They hold the doubtful steps and their momentum. Without them, a trainer begins at the last merge.
+            with trio.CancelScope(shield=True):
+                await mode.node.checkpoints.clear()
+            if not isinstance(failure, WrongPath):
+                raise failure
         if isinstance(failure, NonFiniteGradients) and last_undoable(mode.node.spec):
             mode.trainer_problem = f"{AWAITS_UNDO}. Otherwise: {failure.fix}"
             log.warning("problem", text=mode.trainer_problem, why=failure.why)
@@ -64,7 +71,8 @@ async def keep_trainer_running(mode: Supervised, launcher: Launcher, load: Load)
             )  # A node that has exited could neither undo the change nor follow that.
         if restarts > RESTARTS_MAX or isinstance(failure, NonFiniteGradients):
             raise failure
-        mode.trainer_problem = f"{failure.what}; restarting the trainer from its checkpoint"
+        start = "the last merge" if isinstance(failure, WrongPath) else "its checkpoint"
+        mode.trainer_problem = f"{failure.what}; restarting the trainer from {start}"
         log.warning("problem", text=mode.trainer_problem, why=failure.why, fix=failure.fix)
         started_s = trio.current_time()
         try:

@@ -57,6 +57,7 @@ class Checkpoints:
         """Step of the newest generation known to be on disk; 0 when there is none."""
         self.size = 0
         """The bytes of the last generation that this object has written."""
+        self._saving = 0
 
     async def save(
         self,
@@ -87,7 +88,11 @@ class Checkpoints:
 
         if account is not None:
             await write_account(self._disk, serial, account, run)
-        await self._disk.write_parts(FOLDER, lambda: run(next_part), name)
+        self._saving += 1
+        try:
+            await self._disk.write_parts(FOLDER, lambda: run(next_part), name)
+        finally:
+            self._saving -= 1
         self.step, self.size = step, sum(sizes)
         generations = await self._generations()
         for old in generations[GENERATIONS:]:
@@ -117,6 +122,14 @@ class Checkpoints:
                 return Checkpoint(step, state, serial, path, path == generations[0], based_on, account)
             log.warning("checkpoint damaged, trying the previous one", path=path)
         return None
+
+    async def clear(self) -> None:
+        """Delete all generations, including one that is still being written. Raises OSError."""
+        while self._saving:  # noqa: ASYNC110 - this is too rare for an event
+            await trio.sleep(0.1)
+        for path in await self._generations():
+            await self._disk.delete(path)
+        self.step = 0
 
     async def _generations(self) -> list[str]:
         paths = [path for path, _ in await self._disk.list(FOLDER) if _is_generation(path)]

@@ -2,7 +2,9 @@
 
 import dataclasses
 from collections.abc import Callable
+from contextlib import closing
 from functools import partial
+from itertools import islice
 from pathlib import Path
 
 import structlog
@@ -29,6 +31,7 @@ from gossamer.node.runs.unfinished import (
     last_reading,
 )
 from gossamer.node.shared_data.location import shared_location
+from gossamer.node.trainer.card_faults import card_faults, faults_file, remember_fault, without_paths
 from gossamer.node.trainer.compiling import (
     compile_model,
     keep_compiled_code,
@@ -50,7 +53,10 @@ from gossamer.training.data.read_report import ReadReport
 from gossamer.training.data.shards.documents import FOLDER, ShardedData, is_sharded
 from gossamer.training.data.shards.sample import DataSample
 from gossamer.training.devices.capabilities import DeviceCapabilities
+from gossamer.training.devices.card_report import PATHS, CardReport
 from gossamer.training.devices.selection import driver_name, kind_of, resolve_device
+from gossamer.training.inner.checks.card_watch import WrongGradients, WrongPath
+from gossamer.training.inner.checks.rounding_cost import TOKENS
 from gossamer.training.inner.data_parallel import LeadingTrainer, RankError
 from gossamer.training.inner.language_task import LanguageTask, source_of
 from gossamer.training.inner.memory.memory_plan import MemoryPlan, smaller_weights_remedy
@@ -68,7 +74,9 @@ from gossamer.training.replay.replay import Replay
 from gossamer.training.spec.models import HuggingFaceSpec
 from gossamer.training.spec.run_spec import RunSpec, run_id, spec_from_bytes
 from gossamer.training.spec.sections import StdlibDataSpec
+from gossamer.training.tokens.member_tokens import open_tokens
 from gossamer.training.tokens.run_rules import may_shard, with_run_rules
+from gossamer.training.tokens.tokenization import ModelEncoder
 
 REPLAY_FOLDER = "replay"
 
@@ -90,8 +98,9 @@ class TrainerBuilder:
     ) -> None:
         self.spec = spec_from_bytes(setup.spec)
         self.peer = setup.peer
-        self._setup = setup
-        self._config = setup.config
+        self.given_up = [each.path for each in card_faults(setup.home)]
+        self._config = without_paths(setup.config, self.given_up)
+        self._setup = replace(setup, config=self._config)
         self._set_activity = set_activity
         self._on_rank_failure = on_rank_failure
         self._pretrained: Pretrained | None = None
@@ -120,6 +129,15 @@ class TrainerBuilder:
     @property
     def base_precision(self) -> str:
         return self._plan.base_dtype if self._plan and self._plan.has_frozen_base else ""
+
+    def after_fault(self, error: WrongGradients, report: CardReport) -> WrongGradients:
+        """Keep later trainers off the path that has failed, and return the error to exit with."""
+        remember_fault(self._setup.home, report, error.why)
+        what = f"{error.what} with {PATHS[report.paths[0]]}, so its unmerged steps are dropped"
+        if report.paths == ["plain"]:
+            return WrongGradients(f"training has stopped: {what}", why=error.why, fix=error.fix)
+        fix = [error.fix, f"to try the faster path again afterwards, delete {faults_file(self._setup.home)}"]
+        return WrongPath(f"{what} and it takes a slower path", why=error.why, fix=fix)
 
     def check(self) -> None:
         warn_of_unused_gpu(self._config)
@@ -165,7 +183,8 @@ class TrainerBuilder:
 
         if not (self._plan and self._pretrained and folder) or self.spec.is_from_scratch:
             return build(self._plan)
-        check = FormCheck(self.spec, setup.config, self._pretrained, folder, setup.run_folder)
+        own = partial(_held_out_beginnings, self.spec, setup, self._pretrained)
+        check = FormCheck(self.spec, setup.config, self._pretrained, folder, setup.run_folder, own)
         self._plan, trainer = check.build(self._plan, build, partial(self._plan_for, self._machine))
         self._remember_precision()
         return trainer
@@ -203,6 +222,7 @@ def build_trainer[T: Trainer](
     device = resolve_device(config.device)
     if device.type == "cuda":
         keep_compiled_code(setup.home.data_folder)
+    may_record = config.fast_paths and not card_faults(setup.home)
     remedy = smaller_weights_remedy(device.type, plan)
     inherit_data_notes(spec, setup.home)
     with explain_out_of_memory("loading the model", remedy=remedy):
@@ -210,7 +230,7 @@ def build_trainer[T: Trainer](
             spec, config, data_location(setup.home, config, spec), peer, pretrained, plan, folder
         )
         set_activity("loading the model")
-        allow_graphs(task.model, config.fast_paths, config.memory_bytes_max)
+        allow_graphs(task.model, may_record, config.memory_bytes_max)
         trainer = kind(spec, task, plan, run=run_id(spec), peer=peer)
         check(trainer)
     work = workload_of(spec, pretrained.config if pretrained else None)
@@ -225,7 +245,7 @@ def build_trainer[T: Trainer](
     ):
         keep_compiled_code(setup.home.data_folder)
         compile_model(trainer, config)
-    if may_compile and plan and plan.records:
+    if may_compile and may_record and plan and plan.records:
         record_passes(trainer)
     if spec.replay_share:
         assert isinstance(task, LanguageTask)
@@ -239,6 +259,18 @@ def build_trainer[T: Trainer](
     if trainer.reader:
         continue_reading(trainer.reader, spec, setup.home)
     return trainer
+
+
+def _held_out_beginnings(spec: RunSpec, setup: Prepare, pretrained: Pretrained) -> list[list[int]]:
+    """Return the first tokens of some held-out documents. The task then finds the tokenized data in the cache."""
+    inherit_data_notes(spec, setup.home)
+    location = with_run_rules(data_location(setup.home, setup.config, spec), spec)
+    part = None if spec.shared_data else setup.config.part
+    with closing(ModelEncoder(pretrained, plain_completions=location.plain_completions)) as encoder:
+        tokens = open_tokens(spec, location, encoder, part=part, seed=run_id(spec) + setup.peer.encode())
+        return [
+            each.tokens[:TOKENS].tolist() for each in islice(tokens.held_out.held_out_documents(), TOKENS)
+        ]
 
 
 def load_task(

@@ -23,6 +23,7 @@ from gossamer.node.trainer.commands import LearnerCommands
 from gossamer.node.trainer.endpoint import REPORT_S, Endpoint, Job
 from gossamer.node.trainer.process import exit_now, explained, forward_logs, freeze_heap
 from gossamer.training.devices.capabilities import is_thread_safe
+from gossamer.training.inner.checks.card_watch import WrongGradients
 from gossamer.training.inner.data_parallel import RankError
 from gossamer.training.inner.learner import NO_STEPS, SliceReport
 from gossamer.training.inner.trainer import Trainer
@@ -135,6 +136,8 @@ class TrainerServer:
                 endpoint.report()
 
     def _crash(self, error: GossamerError) -> NoReturn:
+        if isinstance(error, WrongGradients) and (card := self.trainer.card):
+            error = self._builder.after_fault(error, card)
         self._endpoint.send(protocol.Crash(protocol.Failure.of(error)))
         exit_now(1)
 
@@ -145,7 +148,7 @@ class TrainerServer:
     def _progress(self) -> protocol.Progress:
         report = self._unreported
         self._unreported = NO_STEPS
-        reader = self.trainer.reader
+        reader, card = self.trainer.reader, self.trainer.card
         return protocol.Progress(
             step=self._endpoint.step,
             idle_steps=self.trainer.idle_steps,
@@ -157,6 +160,7 @@ class TrainerServer:
             is_within_step=self.trainer.is_within_step,
             last_update=self.trainer.last_update,
             privacy=self.trainer.privacy,
+            card=card and msgspec.structs.replace(card, given_up=self._builder.given_up),
             left_out=reader.left_out() if reader else "",
         )
 

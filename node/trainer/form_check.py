@@ -29,8 +29,15 @@ class CostlyForm(Exception):
 
 class FormCheck:
     def __init__(
-        self, spec: RunSpec, config: NodeConfig, pretrained: Pretrained, folder: Path, run_folder: Path
+        self,
+        spec: RunSpec,
+        config: NodeConfig,
+        pretrained: Pretrained,
+        folder: Path,
+        run_folder: Path,
+        own_documents: Callable[[], list[list[int]]],
     ) -> None:
+        self._own_documents = own_documents
         self._spec, self._config, self._pretrained = spec, config, pretrained
         self._folder, self._run_folder = folder, run_folder
         self._device = resolve_device(config.device)
@@ -88,8 +95,10 @@ class FormCheck:
         dtypes: list[BaseDtype] = ["fp32", "bf16"] if plan.is_quantized and plan.autocast else ["fp32"]
         reason = "the original does not fit"
         if dtype := next((each for each in dtypes if original_bytes(work, each) <= room), None):
+            # What the check finds is stored and logged, which no privacy budget would account for.
+            own = [] if self._spec.privacy else self._own_documents()
             try:
-                return Original.of(self._pretrained, self._folder, work.context, self._device, dtype)
+                return Original.of(self._pretrained, self._folder, work.context, self._device, dtype, own)
             except Exception as error:  # A model that trains in its form may still fail when it is streamed.
                 reason = str(error)[:200]
         log.warning(f"cannot check what {label_of(plan.form)} costs this model", reason=reason)

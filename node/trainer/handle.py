@@ -25,6 +25,7 @@ from gossamer.node.trainer.buffer_state import BufferState, Change
 from gossamer.node.trainer.link import Call, Link, TrainerGone, TrainerPaused
 from gossamer.node.trainer.protocol import Add, DataDivision, Progress, Read, Train, Write
 from gossamer.training.data.sharing import SharedReader
+from gossamer.training.devices.card_report import CardReport
 from gossamer.training.inner.learner import NO_STEPS, SliceReport, Snapshot, WeightsUnavailable, check_values
 from gossamer.training.layout import ParameterLayout
 from gossamer.training.pooled_tensors import pooled_empty
@@ -47,6 +48,8 @@ class TrainerHandle(abc.ABC):
     """The dtype in which the latest trainer holds the frozen base model, if there is one."""
     privacy: PrivacySpent | None = None
     """What the member has spent, in a run with differential privacy."""
+    card: CardReport | None = None
+    """The built-in trainer's, unless it runs on a CPU."""
     is_within_step = False
     """True if the last report came from the middle of a long step, and had no completed steps."""
     is_released = False
@@ -285,6 +288,7 @@ class TrainerHandle(abc.ABC):
         self.step = max(self.step, progress.step)
         self.idle_steps = progress.idle_steps
         self.privacy = progress.privacy or self.privacy
+        self.card = progress.card
         self.tokens = max(self.tokens, call.wait()[0].tokens)
         self.is_within_step = progress.is_within_step and not progress.steps
         return progress

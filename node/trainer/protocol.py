@@ -17,6 +17,7 @@ from gossamer.node.home.folder import Home
 from gossamer.node.model.requests import ModelFacts, ModelRequest
 from gossamer.node.status import NodeStatus
 from gossamer.training.data.sharing import Holder, ReadingState, SharedReader
+from gossamer.training.devices.card_report import CardReport
 from gossamer.training.inner.learner import UpdateReport
 from gossamer.training.layout import ParameterLayout
 from gossamer.training.privacy.spent import PrivacySpent
@@ -118,6 +119,7 @@ class Progress(msgspec.Struct, frozen=True):
     is_within_step: bool = False
     """True if the built-in trainer has begun a step that it has yet to complete."""
     last_update: UpdateReport | None = None
+    card: CardReport | None = None
     privacy: PrivacySpent | None = None
 
 

@@ -16,6 +16,7 @@ process of its own: see ``--stand-in`` in ``tests/conftest.py``.
 """
 
 import gc
+import random
 import threading
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -58,12 +59,17 @@ PRODUCTS = {aten.mm, aten.addmm, aten.bmm}
 UUID = "5f1d0c3a-0000-4000-8000-000000000001"
 
 
+_spoiling = random.Random(0)
+
+
 @dataclass
 class Faults:
     wrong_sums_from: int | None = None
     """Matrix products that sum over at least this many values are wrong, as on M1 and M2 GPUs."""
     finite_passes: int | None = None
     """After this many more backward passes through a loss, gradients are NaN. The loss stays correct."""
+    spoiled_from: int | None = None
+    """After this many more backward passes through a loss, one in ten gets the gradients of other tokens."""
     claimed_free: int | None = None
     """The free memory that the device reports, whatever it has."""
     zero_rows_from: int | None = None
@@ -89,6 +95,10 @@ class Faults:
             self.finite_passes -= 1
             if self.finite_passes < 0:
                 result.fill_(torch.nan)
+        elif kind is aten._log_softmax_backward_data and self.spoiled_from is not None:
+            self.spoiled_from -= 1
+            if self.spoiled_from < 0 and _spoiling.random() < 0.1:
+                result.copy_(result.roll(1, 0))
         elif kind is aten.index_select and self.zero_rows_from and args[0].dim() == 2:
             result[_cpu_alias(args[2]) * args[0].shape[1] >= self.zero_rows_from] = 0
         elif kind is aten._linalg_eigh and self.eigenvectors:

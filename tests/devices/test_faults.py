@@ -5,11 +5,14 @@ import math
 
 import pytest
 import torch
+import trio
 from msgspec.structs import replace
 
-from gossamer.common.errors import GossamerError
+from gossamer.cli.views.status import status_text
+from gossamer.common.errors import GossamerError, leaves
 from gossamer.node.base.execution_plan import plan_execution
 from gossamer.node.home.config import NodeConfig
+from gossamer.node.trainer.card_faults import card_faults
 from gossamer.training.devices import allocator
 from gossamer.training.devices.agreement import sample
 from gossamer.training.devices.selection import DeviceError
@@ -143,6 +146,48 @@ async def test_a_node_stops_if_its_gradients_stay_non_finite(
     assert "gradients were not finite" in error.what
     assert not any("restarted" in entry["event"] for entry in log_entries)
     assert not [*tmp_path.glob("runs/*/merges/records/*")]
+
+
+@pytest.mark.usefixtures("preloaded")
+@pytest.mark.timeout(3600)
+@pytest.mark.parametrize(("share", "sound"), [(0.5, 60), pytest.param(0.01, 400, marks=pytest.mark.slow)])
+async def test_a_card_that_begins_to_fail_takes_slower_paths_and_then_stops(
+    stand_in, lora_run, tmp_path, monkeypatch, log_entries, share, sound
+):
+    monkeypatch.setattr("gossamer.node.daemon.trainer_process.MODULE", "tests.devices.stand_in_trainer")
+    monkeypatch.setattr("gossamer.node.weights.checkpointer.CHECKPOINT_S_MIN", 0.5)
+    monkeypatch.setattr("tests.devices.daemons.WAIT_S_MAX", 3600)
+    monkeypatch.setenv("FAULTS", json.dumps({"spoiled_from": sound}))
+    monkeypatch.setenv("CHECKED_SHARE", str(share))
+    spec = replace(lora_run.spec, train=replace(lora_run.spec.train, steps=100_000))
+    (phase,), merges = spec.schedule.phases, 4 if sound < 100 else 500
+    spec = replace(spec, schedule=replace(spec.schedule, phases=(replace(phase, merges=merges),)))
+    node = Daemon(tmp_path, Run(spec, lora_run.base, lora_run.data), NAME, measure=(), lan=False)
+    seen, checkpoints = {}, set()
+
+    def note(status):
+        if status.card:
+            seen[status.card.paths[0]] = status
+        checkpoints.update(tmp_path.glob("runs/*/checkpoints/*.safetensors"))
+
+    with pytest.raises(ExceptionGroup) as caught:  # noqa: PT012
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(node.until, note)
+            await node.run()
+    (error,) = leaves(caught.value)
+    print(
+        *((each.step, each.merges, each.card, each.discarded) for each in seen.values()), error.why, sep="\n"
+    )
+    assert error.what.startswith(f"training has stopped: {NAME}")
+    assert "overclocking" in error.fix
+    assert [each.card.given_up for each in seen.values()] == [[], ["graphs"], ["graphs", "fused"]]
+    assert [each.path for each in card_faults(node.home)] == list(seen) == ["graphs", "fused", "plain"]
+    assert all(each.report.checks for each in card_faults(node.home))
+    assert "wrong gradients with CUDA graphs" in status_text(seen["plain"])
+    assert checkpoints
+    assert not any(tmp_path.glob("runs/*/checkpoints/*.safetensors"))
+    assert seen["plain"].discarded
+    assert any(tmp_path.glob("runs/*/merges/records/*")) == (merges > 4)
 
 
 def test_memory_that_a_game_uses_is_not_planned_with(faults, lora_run, tmp_path, monkeypatch, log_entries):

@@ -55,15 +55,30 @@ class Graphs:
         self._known: set[Hashable] = set()
         self._watched: set[Hashable] = set()
         self._shortages = 0
+        self._is_bypassed = False
         _users.add(self)
 
     @property
     def has_run_out(self) -> bool:
         return self._shortages >= SHORTAGES_MAX
 
+    @property
+    def records_anew(self) -> bool:
+        return self.is_on and self._pool is None
+
+    @contextlib.contextmanager
+    def unrecorded(self) -> Iterator[None]:
+        """Do the same work in ordinary passes, which need the memory of the pool."""
+        self.release()
+        self._is_bypassed = True
+        try:
+            yield
+        finally:
+            self._is_bypassed = False
+
     def run(self, work: Callable[..., Tensor], *inputs: Any) -> Tensor:
         """Return ``work(*inputs)``. Inputs other than tensors select the graph. Raises NeedsHost."""
-        if not self.is_on or self.has_run_out:
+        if not self.is_on or self.has_run_out or self._is_bypassed:
             return work(*inputs)
         leaves, tree = tree_flatten(inputs)
         shape = tree, *((each.shape, each.dtype) if isinstance(each, Tensor) else each for each in leaves)

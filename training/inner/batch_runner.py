@@ -12,6 +12,7 @@ from torch import Tensor, nn
 from gossamer.common.out_of_memory import is_out_of_memory
 from gossamer.training.data.batches.windows import Batch
 from gossamer.training.devices.agreement import reason_of
+from gossamer.training.devices.card_report import StepPath
 from gossamer.training.devices.graphs import Graphs, NeedsHost, failure_of
 from gossamer.training.inner.checks.device_check import check_embeddings
 from gossamer.training.inner.checks.head_check import check_head
@@ -77,6 +78,15 @@ class BatchRunner:
     def is_streaming(self) -> bool:
         return self._stream is not None and bool(self._stream.streamed)
 
+    @property
+    def paths(self) -> list[StepPath]:
+        used: dict[StepPath, object] = {
+            "graphs": self.graphs.is_on,
+            "compiled": self.compilation.is_on,
+            "fused": self._changes.fused,
+        }
+        return [path for path, is_used in used.items() if is_used] or ["plain"]
+
     def check_device(self, batch_tokens: int) -> None:
         """Raise DeviceError if the device computes the embeddings or the output head wrongly."""
         self.within_memory(partial(check_embeddings, self._model))
@@ -109,7 +119,7 @@ class BatchRunner:
             if isinstance(trial.batches[0][0], PackedInputs):
                 output_head_of(self._model)
             switch(True)  # These passes are ordinary ones, and the next are recorded.
-            return trial.disagreement(switch, has_same_kernels=True)
+            return trial.recorded_disagreement(self.graphs.unrecorded)
 
         self._context = context
         try:

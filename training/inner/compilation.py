@@ -44,7 +44,7 @@ class Compilation:
         torch.compiler.reset()  # The graphs of an earlier model would be used unchecked.
         self._changes.compiler = cache(self._switched)
         self._changes.apply()
-        reason = self._compile(trial) or trial.disagreement(self._switch, has_same_kernels=False)
+        reason = self._compile(trial) or trial.disagreement(self._switch)
         self.has_failed = reason is not None
         if not reason and only_if_faster:
             reason = trial.slowness(self._switch)

@@ -103,6 +103,10 @@ class RankTrainer(Trainer):
                     part.copy_(on_device)
             self._resume_optimizer()
 
+    @property
+    def _cards(self) -> int:
+        return dist.get_world_size()
+
     def _own_share(self, batches: Sequence[Batch]) -> Sequence[Batch]:
         """A rank that runs out of memory repeats only this part, because it has not communicated yet."""
         return share_of(batches, self.spec.train.batch, dist.get_rank(), dist.get_world_size())

@@ -8,6 +8,7 @@ from torch import Tensor
 
 from gossamer.training.data.batches.windows import Batch
 from gossamer.training.data.sharing import ReadingState
+from gossamer.training.inner.checks.card_watch import Check
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -33,6 +34,8 @@ class OpenStep:
     """Single sequences that add to this rank's gradient, but not to the loss or the counts."""
     passes: deque[list[Batch]] | None = None
     """The micro-batches that are left. None if the gradient has to be computed from the start."""
+    check: Check | None = None
+    """Set while the first of them is being repeated."""
     losses: list[Tensor] = field(default_factory=list)
     update: OpenUpdate | None = None
     """Set once the gradient is complete."""

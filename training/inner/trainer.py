@@ -17,6 +17,7 @@ import math
 import os
 from collections import deque
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import nullcontext
 from dataclasses import replace
 from functools import cached_property, partial
 from pathlib import Path
@@ -34,13 +35,17 @@ from gossamer.common.out_of_memory import explain_out_of_memory, is_out_of_memor
 from gossamer.common.size_policy import SizePolicy
 from gossamer.training.data.batches.windows import Batch
 from gossamer.training.data.sharing import ReadingState, SharedReader
+from gossamer.training.devices import agreement
 from gossamer.training.devices.allocator import trim_cache
 from gossamer.training.devices.capabilities import gpu_multiplies_bf16
+from gossamer.training.devices.card_report import CardReport
 from gossamer.training.devices.selection import resolve_device
 from gossamer.training.devices.unused_gpu import UnusedGpu, find_unused_gpu
 from gossamer.training.inner.batch_runner import BatchRunner
+from gossamer.training.inner.checks.card_watch import CardWatch, Check
 from gossamer.training.inner.checks.device_check import check_optimizer
-from gossamer.training.inner.checks.pass_check import Trial
+from gossamer.training.inner.checks.pass_check import Trial, is_rounded
+from gossamer.training.inner.checks.sketch import Sketch
 from gossamer.training.inner.document_losses import MEASURING_REMEDY, DocumentLosses, HeldOutScorer
 from gossamer.training.inner.dropped_steps import DroppedSteps
 from gossamer.training.inner.evaluation import held_out_accuracy, held_out_loss, held_out_sample
@@ -175,7 +180,9 @@ class Trainer:
         if autocast == "fp16":
             self._runner.within_memory(self._check_fp16_range)
         self._runner.check_device(task.batch_tokens)
+        self.watch: CardWatch | None = None
         if self.device.type not in ("cpu", "meta"):
+            self.watch = CardWatch(str(self.device), self._cards)
             self._runner.within_memory(partial(check_optimizer, spec.optimizer, self.device))
         # The fused layers bypass the adapters' modules, where DP-SGD separates the records' gradients.
         if plan and plan.fast_paths and isinstance(spec.model, HuggingFaceSpec) and not spec.privacy:
@@ -379,6 +386,10 @@ class Trainer:
             return [self.task.batch(self.step * batches + index) for index in range(batches)]
         return [self.task.batch_of(self.reader.take(batch)) for _ in range(batches)]
 
+    @property
+    def _cards(self) -> int:
+        return 1
+
     def _own_share(self, batches: Sequence[Batch]) -> Sequence[Batch]:
         return batches
 
@@ -389,13 +400,50 @@ class Trainer:
             self._gradient.zero_()
             batches = [*self._own_share(step.batches), *step.replayed]  # The largest graph comes first.
             passes, step.losses = deque(self._objective.split(batches)), []
+            step.check = self.watch and self.watch.begin(
+                len(passes), self._tolerance, records_anew=self.graphs.records_anew
+            )
         with self._runner.with_fixed_weights():
             while passes:
-                step.losses += self._objective.accumulate(self._gradient, passes.popleft(), step)
-                if passes and self.should_suspend():
+                if step.check:
+                    self._take_checked_pass(step, step.check, passes)
+                else:
+                    step.losses += self._objective.accumulate(self._gradient, passes.popleft(), step)
+                is_in_pair = step.check and step.check.passes == 1
+                if passes and not is_in_pair and self.should_suspend():
                     break
         step.passes = passes
         return not passes
+
+    def _take_checked_pass(self, step: OpenStep, check: Check, passes: deque[list[Batch]]) -> None:
+        """Take the step's first pass anew. The last time counts for the step. Raises WrongGradients."""
+        assert self.watch
+        began_s = self.watch.clock()
+        self._gradient.zero_()
+        with self.graphs.unrecorded() if check.is_plain_next else nullcontext():
+            step.losses = self._objective.accumulate(self._gradient, passes[0], step)
+        if not check.passes:  # The step would have taken one pass anyway.
+            self._gradient[:1].cpu()
+            began_s = self.watch.clock()
+        if self.watch.add(check, Sketch.of(self._model), began_s):
+            step.check = None
+            passes.popleft()
+
+    @property
+    def _dtype(self) -> torch.dtype:
+        """The coarsest in which a step computes."""
+        half = self.precision.dtype
+        dtypes = [HALF_DTYPES[half]] if half else [each.dtype for each in self._model.parameters()]
+        return next((each for each in dtypes if each in HALF_DTYPES.values()), torch.float32)
+
+    def _tolerance(self) -> float:
+        dtype, slack = agreement.for_layer(self._dtype, is_rounded(self._model))
+        return slack * agreement.TOLERANCES[dtype]
+
+    @property
+    def card(self) -> CardReport | None:
+        """None on a CPU."""
+        return self.watch and msgspec.structs.replace(self.watch.report, paths=self._runner.paths)
 
     def _finish_gradient(self, step: OpenStep) -> Tensor:
         return self._objective.finish(self._gradient, step)
@@ -483,10 +531,7 @@ class Trainer:
             with self._runner.with_fixed_weights():
                 return self._runner.train([batch], partial(objective.backward, divisor=divisor))[0]
 
-        half = self.precision.dtype
-        dtypes = [HALF_DTYPES[half]] if half else [each.dtype for each in self._model.parameters()]
-        dtype = next((each for each in dtypes if each in HALF_DTYPES.values()), torch.float32)
-        return Trial(self._model, backward, self._gradient, list(by_rows.values()), dtype)
+        return Trial(self._model, backward, self._gradient, list(by_rows.values()), self._dtype)
 
     def _clip(self) -> Tensor:
         """Clip the gradient, or zero it if it is not finite. Return its norm before that."""
@@ -517,15 +562,20 @@ class Trainer:
 
     def add_change(self, change: Tensor, start: int = 0) -> None:
         """Add a finite change to the weights from ``start`` on, in blocks to spare the device's memory."""
-        self._pending_copies.finish()
+        self._before_change()
         weights = self._live[start : start + len(change)]
         for live, part in zip(torch.split(weights, COPY_BLOCK), torch.split(change, COPY_BLOCK), strict=True):
             live.add_(part.to(self.device))
 
     def write(self, values: Tensor) -> None:
         check_values(values, self.layout.total)
-        self._pending_copies.finish()
+        self._before_change()
         self._live.copy_(values)
+
+    def _before_change(self) -> None:
+        self._pending_copies.finish()
+        if self._open_step and self._open_step.check:
+            self._open_step.check.note_new_weights()
 
     def evaluate(self, values: Tensor | None = None, *, bytes_max: int | None = None) -> float:
         """Return the held-out loss per ``unit``. Nodes with the same held-out data evaluate on the same subset."""

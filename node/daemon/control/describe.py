@@ -20,6 +20,7 @@ def describe(node: Node[Mode], facts: ModelFacts, name: str) -> NodeStatus:
         problem=next(iter(problems), ""),
         problems=problems,
         device=facts.device,
+        card=node.card,
         parameters=facts.parameters,
         parameters_trained=facts.parameters_trained,
         chats=facts.chats,

@@ -33,10 +33,12 @@ from gossamer.node.daemon.control.socket import serve_control
 from gossamer.node.home.config import NodeConfig
 from gossamer.node.home.folder import Home
 from gossamer.node.status import NodeStatus
+from gossamer.node.trainer import card_faults
 from gossamer.p2p.identity.keys import Identity
 from gossamer.p2p.identity.swarm_key import SwarmKey
 from gossamer.p2p.libp2p.transport import open_libp2p
 from gossamer.p2p.transport import PeerId
+from gossamer.training.devices.card_report import CardReport
 from gossamer.training.inner.checks.self_test import self_test
 from tests.cli.checks.subjects import NOW_S, run_check, subject_of
 from tests.cli.fake_node import FakeNode, status_of
@@ -514,6 +516,19 @@ def test_bundle_has_no_log_of_a_home_with_private_records(
     gossamer("doctor", "--bundle", str(tmp_path / "report.zip"))
     with zipfile.ZipFile(tmp_path / "report.zip") as archive:
         assert set(archive.namelist()) == {"findings.json", "versions.json", "settings.json"}
+
+
+def test_bundle_has_the_faults_of_the_card_until_an_update(gossamer, healthy, tmp_path, monkeypatch) -> None:
+    monkeypatch.setattr(registry, "CHECKS", {"key": registry.CHECKS["key"]})
+    card_faults.remember_fault(healthy, CardReport(paths=["compiled", "fused"], checks=7), "they differ")
+    gossamer("doctor", "--bundle", str(tmp_path / "report.zip"))
+    with zipfile.ZipFile(tmp_path / "report.zip") as archive:
+        (fault,) = json.loads(archive.read("card-faults.json"))
+    assert (fault["path"], fault["report"]["checks"]) == ("compiled", 7)
+    config = card_faults.without_paths(NodeConfig(compile=True), [fault["path"]])
+    assert (config.compile, config.fast_paths) == (False, True)
+    monkeypatch.setattr(card_faults, "VERSION", "99.0.0")
+    assert not card_faults.card_faults(healthy)
 
 
 def test_bundle_has_listed_files_and_no_key(

@@ -22,7 +22,7 @@ from gossamer.training.inner.initial_weights import trained_shapes, untrained_we
 from gossamer.training.models.pretrained import Pretrained
 from gossamer.training.spec.run_spec import canonical_bytes, parse_run_spec
 from tests.training.inner.cards import card
-from tests.training.tiny_models import save_model
+from tests.training.tiny_models import save_model, tokenizer
 
 SPEC = """
 name = "rounded"
@@ -92,6 +92,22 @@ async def test_a_model_that_bf16_spoils_is_trained_in_fp32_and_checked_once(
     monkeypatch.delattr(Original, "of")
     assert (await member(tmp_path)).task.base_precision == "fp32"
     assert not warnings_in(log_entries)
+
+
+def spoiled_for_digits(model):
+    """The same offset, but only after a digit, which the built-in text lacks."""
+    large_offset(model)
+    model.model.embed_tokens.weight[:, 0] = 0.0
+    for layer in model.model.layers:
+        layer.self_attn.o_proj.weight[0] = layer.mlp.down_proj.weight[0] = 0.0
+    digits = [number for token, number in tokenizer().get_vocab().items() if token[-1].isdigit()]
+    model.model.embed_tokens.weight[digits, 0] = 1.0
+
+
+async def test_rounding_is_also_judged_on_the_text_of_the_run(tmp_path, monkeypatch):
+    assert (await member(tmp_path / "own", spoiled_for_digits)).task.base_precision == "fp32"
+    monkeypatch.setattr("gossamer.node.trainer.building._held_out_beginnings", lambda *_: [])
+    assert (await member(tmp_path / "general", spoiled_for_digits)).task.base_precision == "bf16"
 
 
 async def test_a_chosen_form_is_kept_with_a_warning(tmp_path, log_entries):

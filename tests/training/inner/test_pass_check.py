@@ -6,10 +6,13 @@ from unittest import mock
 import pytest
 import torch
 
+from gossamer.training.devices import graphs
+from gossamer.training.models.adapters import random_adapters
 from gossamer.training.models.forward import fused_layers, packed_attention
 from gossamer.training.models.forward.packed_attention import Documents
+from tests.devices import atomic_sums
 from tests.devices.traced_graphs import traces as traces
-from tests.training.streamed_runs import KINDS, make_run
+from tests.training.streamed_runs import KINDS, make_run, with_layers
 
 FORMS = {
     "fp32": {},
@@ -113,6 +116,52 @@ def test_a_fault_in_a_graph_is_refused_with_a_warning(run, monkeypatch, traces, 
     assert sum(each["log_level"] == "warning" for each in log_entries) == 1
 
 
+@pytest.fixture(scope="module")
+def deep_model(tmp_path_factory):
+    run = make_run(tmp_path_factory.mktemp("deep"), with_layers("Llama 3", num_hidden_layers=36))
+    return run.trainer("cpu", **FORMS["8 bits"])
+
+
+@pytest.fixture
+def deep_trainer(deep_model, monkeypatch, traces):
+    """A trace of so many layers is slow, so its graphs just repeat their work."""
+    use_fixed_kernel(monkeypatch)
+    atomic_sums.add_noise(monkeypatch)
+    monkeypatch.setattr(graphs, "recorded", lambda work, *_: work)
+    yield deep_model
+    deep_model.graphs.turn_off()
+
+
+@pytest.mark.sweep
+@pytest.mark.parametrize(
+    ("numbers", "factor"), [(range(35), 0.65), ([18], 0.0), ([18], -1.0)], ids=["small", "none", "reversed"]
+)
+def test_a_fault_in_some_layers_of_a_graph_is_refused(deep_trainer, monkeypatch, numbers, factor):
+    layers = deep_trainer.task.model.model.layers
+    gradients = [
+        each.grad for number in numbers for each in layers[number].parameters() if each.requires_grad
+    ]
+    monkeypatch.setattr(
+        graphs, "recorded", lambda work, *_: lambda: (work(), torch._foreach_mul_(gradients, factor))[0]
+    )
+    assert "differ" in deep_trainer.record(only_if_faster=False)
+
+
+@pytest.mark.sweep(every=50)
+@pytest.mark.parametrize("seed", range(50))
+def test_the_sound_graphs_of_a_deep_model_are_accepted(deep_trainer, monkeypatch, seed):
+    use_seed(monkeypatch, seed)
+    assert deep_trainer.record(only_if_faster=False) is None
+
+
+def use_seed(monkeypatch, seed):
+    sample = random_adapters.sample
+    monkeypatch.setattr(
+        random_adapters, "sample", lambda *shape, seed, own=seed: sample(*shape, seed=seed + 99 * own)
+    )
+    torch.manual_seed(seed)
+
+
 def on_a_copy_of_the_offsets():
     def change(tensors, documents):
         with torch.utils._python_dispatch._disable_current_modes():
@@ -150,12 +199,8 @@ def with_other_roundings():
 @pytest.mark.sweep(every=10)
 @pytest.mark.parametrize("seed", range(50))
 def test_sound_passes_are_accepted(run, monkeypatch, traces, seed):
-    from gossamer.training.models.adapters import random_adapters
-
-    sample = random_adapters.sample
-    monkeypatch.setattr(
-        random_adapters, "sample", lambda *shape, seed, own=seed: sample(*shape, seed=seed + 99 * own)
-    )
+    use_seed(monkeypatch, seed)
+    atomic_sums.add_noise(monkeypatch)
     use_fixed_kernel(monkeypatch)
     for name, form in FORMS.items():
         torch.manual_seed(seed)

@@ -1,14 +1,16 @@
 """Compares a faster way through a model's forward and backward pass with the plain one.
 
-Rounding errors add up from layer to layer, until a wrong gradient could hide among them. A few layers are therefore
-compared tensor by tensor, where both ways give them the same inputs and the same gradient of their outputs.
+With other kernels, rounding errors add up from layer to layer, until a wrong gradient could hide among them. A few
+layers are therefore compared tensor by tensor, where both ways give them the same inputs and the same gradient of their
+outputs. A graph runs the same kernels, so every layer must agree about as well as two plain passes do.
 """
 
 import contextlib
 import time
 from collections.abc import Callable, Iterator, Sequence
+from contextlib import AbstractContextManager
 from dataclasses import dataclass
-from functools import cache, partial
+from functools import partial
 from itertools import pairwise
 from typing import Any
 
@@ -17,6 +19,7 @@ from torch import Tensor, nn
 
 from gossamer.training.data.batches.windows import Batch
 from gossamer.training.devices import agreement
+from gossamer.training.inner.checks.sketch import Sketch, limits_for
 from gossamer.training.models.adapters.lora import has_fused_experts
 from gossamer.training.models.adapters.random_adapters import random_adapters
 from gossamer.training.models.definition.towers import decoder_layers
@@ -27,6 +30,7 @@ SAMPLED_VALUES = 1 << 16
 """About this many values of each tensor are compared."""
 TRACED_CUTS, CHECKED_CUTS = (0.5, 0.75), (0.15, 0.4)
 """Where the documents of a row begin, as fractions of its length."""
+ATTEMPTS = 2
 SPEED_UP_MIN = 1.02
 TIMED_TURNS, TURN_S_MIN = 2, 0.75
 
@@ -50,27 +54,43 @@ class Trial:
         """Take the passes that are compiled or recorded, and wait for the device."""
         torch.stack([self.backward(_recut(each, TRACED_CUTS, 0)) for each in self.batches]).cpu()
 
-    def disagreement(self, switch: Switch, *, has_same_kernels: bool) -> str | None:
-        """Return why the faster way is wrong, or None. It is left off. No other thread may read the weights.
-
-        If it ``has_same_kernels``, the forward passes agree by themselves, and so must the last layer's gradients.
-        Otherwise the plain values replace its own around the compared layers.
-        """
+    def disagreement(self, switch: Switch) -> str | None:
+        """Return why other kernels are wrong, or None. They are left off. No other thread may read the weights."""
         layers = decoder_layers(self.model)
-        compared = layers[-1:] if has_same_kernels else _one_of_each_kind(layers)
-        is_rounded = rounds_inputs(self.model) or has_fused_experts(self.model)
+        compared = _one_of_each_kind(layers)
+        dtype, slack = agreement.for_layer(self.dtype, is_rounded(self.model))
         with _perturbed(self.model):
             for batch in self.batches:
-                pins = _Pins(layers, () if has_same_kernels else compared)
-                results = cache(
-                    partial(self._results, _recut(batch, CHECKED_CUTS, 1), switch, pins, compared)
-                )
-                reason = _disagreement(results, _CLOSE, *agreement.for_layer(self.dtype, is_rounded))
-                if has_same_kernels and not reason:
-                    reason = _disagreement(results, _REST, *agreement.for_model(self.dtype, is_rounded))
-                if reason:
+                pins = _Pins(layers, compared)
+                results = partial(self._results, _recut(batch, CHECKED_CUTS, 1), switch, pins, compared)
+                plain = results(False)  # It sets the pins.
+                if reason := agreement.disagreement(partial(results, True), plain.copy, dtype, slack=slack):
                     return reason
         return None
+
+    def recorded_disagreement(self, unrecorded: Callable[[], AbstractContextManager[None]]) -> str | None:
+        """Return why the graphs are wrong, or None. Passes go through them, except within ``unrecorded``."""
+        floor = agreement.TOLERANCES[torch.bfloat16 if is_rounded(self.model) else self.dtype]
+        checked = [_recut(each, CHECKED_CUTS, 1) for each in self.batches]
+        noises: list[list[Tensor]] = [[] for _ in checked]
+        with _perturbed(self.model):
+            for _ in range(ATTEMPTS):  # One pair of plain passes may agree better than most.
+                with unrecorded():
+                    plain = [(self._sketch(each), self._sketch(each)) for each in checked]
+                self.trace()
+                wrong = []
+                for batch, (first, second), own in zip(checked, plain, noises, strict=True):
+                    own.append(first.distances(second))
+                    distances_L = self._sketch(batch).distances(first)
+                    wrong += distances_L[distances_L > limits_for(floor, own)].tolist()
+                if not wrong:
+                    return None
+        return f"its gradients differ by up to {max(wrong):.1%} in a layer"
+
+    def _sketch(self, batch: Batch) -> Sketch:
+        self.gradient.zero_()
+        self.backward(batch)
+        return Sketch.of(self.model)
 
     def slowness(self, switch: Switch) -> str | None:
         """Return None if the faster way deserves its name. The best times of alternating turns are compared."""
@@ -88,8 +108,7 @@ class Trial:
 
     def _results(
         self, batch: Batch, switch: Switch, pins: _Pins, compared: Sequence[nn.Module], is_on: bool
-    ) -> tuple[list[Tensor], list[Tensor]]:
-        """Return what is compared closely, and all other gradients as one tensor."""
+    ) -> list[Tensor]:
         with _switched(switch, is_on), pins.holding(is_on) as passed:
             self.gradient.zero_()
             loss = self.backward(batch)
@@ -99,13 +118,6 @@ class Trial:
             if layer not in compared
             for each in layer.parameters()
         }
-        if not pins.layers:  # The embeddings' gradient has passed through all layers.
-            others |= {
-                each
-                for module in self.model.modules()
-                if isinstance(module, nn.Embedding)
-                for each in module.parameters()
-            }
         close = [
             each.grad for each in self.model.parameters() if each.grad is not None and each not in others
         ]
@@ -113,20 +125,12 @@ class Trial:
         vectors = [_sampled(each) for each in close if each.dim() < 2]
         matrices = [_sampled(each) for each in close if each.dim() >= 2]
         joined = [torch.cat(vectors)] if vectors else []
-        return [loss.cpu(), *passed, *matrices, *joined], [_sampled(self.gradient)]
+        return [loss.cpu(), *passed, *matrices, *joined]
 
 
-_CLOSE, _REST = 0, 1
-
-
-def _disagreement(
-    results: Callable[[bool], tuple[list[Tensor], ...]], part: int, dtype: torch.dtype, slack: float
-) -> str | None:
-    def fast() -> list[Tensor]:
-        results(False)  # It sets the pins.
-        return results(True)[part]
-
-    return agreement.disagreement(fast, lambda: results(False)[part], dtype, slack=slack)
+def is_rounded(model: nn.Module) -> bool:
+    """Return whether the smallest change can move an input by a step of INT8, or send a token to another expert."""
+    return rounds_inputs(model) or has_fused_experts(model)
 
 
 @contextlib.contextmanager

@@ -1,9 +1,12 @@
-"""Measures what rounding costs a model, on a little built-in text. Some lose a third of their quality in bf16.
+"""Measures what rounding costs a model, on a little built-in text and on some of the run's.
+
+Some models lose a third of their quality in bf16, and 4 bits can cost twice as much in another language as in English.
 
 Shape suffixes: R rows, T tokens, N = R * T, V vocabulary.
 """
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
+from itertools import batched, chain, islice
 from pathlib import Path
 from typing import Any, NamedTuple, Self
 
@@ -18,6 +21,7 @@ from gossamer.training.models.streaming.layer_stream import Streaming
 from gossamer.training.models.streaming.loading import FrozenBase, load_frozen
 
 TOKENS, ROW_TOKENS = 128, 64
+"""The first is taken from each of the two texts."""
 COST_MAX, QUANTIZED_COST_MAX = 0.01, 0.05
 """Adapters win back a part of what a quantized format costs, and the alternatives to it are slower."""
 RUINED = 100.0
@@ -40,6 +44,8 @@ class Original(NamedTuple):
 
     tokens_RT: Tensor
     log_probabilities_NV: Tensor
+    general_tokens: int
+    """They come first, and the run's follow."""
 
     @classmethod
     def of(
@@ -49,27 +55,34 @@ class Original(NamedTuple):
         context: int,
         device: torch.device,
         dtype: BaseDtype = "fp32",
+        own_documents: Iterable[Iterable[int]] = (),
     ) -> Self | None:
         """Read one layer at a time. Return None if the model can make nothing of the text. Raises GossamerError."""
         tokenizer, length = pretrained.open_tokenizer(), min(context, ROW_TOKENS)
         rows = [tokenizer.encode(each).ids[:length] for each in general_passages()]
-        if not (rows := [each for each in rows if len(each) == length][: TOKENS // length]):
+        rows = [each for each in rows if len(each) == length][: TOKENS // length]
+        general_tokens = length * len(rows)
+        own = islice(chain.from_iterable(islice(each, length) for each in own_documents), TOKENS)
+        rows += [each for each in map(list, batched(own, length, strict=False)) if len(each) == length]
+        if not rows:
             return None
         base = FrozenBase(dtype, Streaming("disk"))
         model = load_frozen(pretrained.config, pretrained.weights_in(folder), base, device)
         tokens_RT = torch.tensor(rows, device=device)
         predicted_NV = _predicted(lambda each: model(input_ids=each, use_cache=False).logits, tokens_RT)
-        return cls(tokens_RT, predicted_NV) if predicted_NV.isfinite().all() else None
+        return cls(tokens_RT, predicted_NV, general_tokens) if predicted_NV.isfinite().all() else None
 
     def cost_of(self, logits_of: Callable[[Tensor], Tensor]) -> float:
         """Return the share by which a form of the model raises the loss on text that the original would write.
 
         That is the KL divergence over the entropy, which needs far fewer tokens than a difference of two losses.
+        The text on which it is higher counts.
         """
         old_NV, new_NV = self.log_probabilities_NV, _predicted(logits_of, self.tokens_RT)
         weights_NV = old_NV.exp()
-        cost = (weights_NV * (old_NV - new_NV)).sum() / -(weights_NV * old_NV).sum()
-        return float(cost.nan_to_num(RUINED).clamp(0, RUINED))
+        terms_N2 = torch.stack([(weights_NV * each).sum(1) for each in (old_NV - new_NV, -old_NV)], 1)
+        sums = (each.sum(0) for each in terms_N2.tensor_split([self.general_tokens]) if len(each))
+        return max(float((rise / entropy).nan_to_num(RUINED).clamp(0, RUINED)) for rise, entropy in sums)
 
 
 @torch.no_grad()
