@@ -1,7 +1,6 @@
 """A node's injected dependencies and its options. They let production and the simulator run the same node."""
 
 import random
-import time
 from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass
 
@@ -11,6 +10,7 @@ from gossamer.node.compute import Compute
 from gossamer.node.costs import Costs
 from gossamer.node.home.config import SMALL_DATA_EPOCHS, UPLINK_SHARE, MeasuredLoss
 from gossamer.node.home.hours import Hours, LocalTime
+from gossamer.node.home.machine_time import machine_time
 from gossamer.p2p.identity.keys import Signer
 from gossamer.p2p.identity.swarm_key import SwarmKey
 from gossamer.p2p.transport import PeerId, Transport
@@ -28,7 +28,7 @@ class Runtime:
     wall_time_s: Callable[[], float]
     """Seconds since the epoch; read only for expiry dates, pauses and display, and to notice that the machine slept."""
     costs: Costs
-    local_time: LocalTime = time.localtime
+    local_time: LocalTime = machine_time
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -164,6 +164,7 @@ def _read(origin: str) -> bytes:
     """Read a swarm list from a peer address, file or URL. Raises AdvertError."""
     from urllib.request import urlopen
 
+    from gossamer.common.proxies import route_advice
     from gossamer.p2p.identity.advert import LIST_BYTES_MAX
 
     if origin.startswith(PEER_PREFIXES):
@@ -181,7 +182,11 @@ def _read(origin: str) -> bytes:
         raise AdvertError(
             f"cannot read the swarm list at {origin}: {why}",
             why="swarms can be found by name only through a list",
-            fix=["name another list: gossamer swarms --from FILE|URL", "or join with an invite"],
+            fix=[
+                "name another list: gossamer swarms --from FILE|URL",
+                "or join with an invite",
+                f"or {route_advice()}" * ("://" in origin),
+            ],
         ) from error
 
 

@@ -29,9 +29,10 @@ from gossamer.cli.service.home import (
     device_environment,
     hub_environment,
     program_path,
+    proxy_environment,
     remembered_settings,
+    secrets_advice,
     sudo,
-    token_advice,
     user_name,
 )
 from gossamer.cli.service.running import lasting_command
@@ -127,7 +128,7 @@ def install(
         has_nvidia_driver=NVIDIA_MODPROBE.exists(),
     )
     unit = _as_system_unit(common, unit) if system else _as_user_unit(common, unit)
-    unit = replace(unit, environment={**unit.environment, **device_environment()})
+    unit = replace(unit, environment={**unit.environment, **device_environment(), **proxy_environment()})
     if bootstrap_only:
         unit = replace(unit, command=[*unit.command, BOOTSTRAP_ONLY])
     home = Home.at(unit.home) if "--home" in unit.command else Home.locate(None, os.environ)
@@ -155,7 +156,7 @@ def install(
         lines.append(f"also      {linger}    otherwise the service stops when you log out")
     journal = shell.join(["journalctl", *([] if system else ["--user"]), "-fu", unit.name])
     lines.append(f"then      gossamer service status{_flags(system, name)}    {journal}")
-    lines += [*token_advice(), *remembered_settings(home)]
+    lines += [*secrets_advice(), *remembered_settings(home)]
     result = {
         "file": str(service.file),
         "unit": unit.file_name,

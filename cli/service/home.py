@@ -8,6 +8,7 @@ from pathlib import Path
 
 from gossamer.cli.service.unit import Unit
 from gossamer.common.errors import GossamerError, IdentityError
+from gossamer.common.proxies import proxy_variables
 from gossamer.common.system import shell
 from gossamer.common.system.access import is_root
 from gossamer.common.system.files import exists
@@ -159,6 +160,20 @@ def device_environment() -> dict[str, str]:
     return {name: value for name, value in os.environ.items() if _DEVICE_VARIABLE.fullmatch(name)}
 
 
-def token_advice() -> list[str]:
-    advice = "also      hf auth login    HF_TOKEN is not copied into the service"
-    return [advice] if os.environ.get("HF_TOKEN") else []
+def proxy_environment() -> dict[str, str]:
+    """Others may read a service's file, so a proxy with a password is left out."""
+    certificates = {
+        name: os.environ[name] for name in ("SSL_CERT_FILE", "SSL_CERT_DIR") if os.environ.get(name)
+    }
+    return certificates | {name: value for name, value in proxy_variables().items() if "@" not in value}
+
+
+def secrets_advice() -> list[str]:
+    lines = ["also      hf auth login    HF_TOKEN is not copied into the service"] * bool(
+        os.environ.get("HF_TOKEN")
+    )
+    if names := ", ".join(sorted(proxy_variables().keys() - proxy_environment().keys())):
+        lines.append(
+            f"also      add {names} to the service yourself    a proxy with a password is not copied"
+        )
+    return lines

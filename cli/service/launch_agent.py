@@ -8,7 +8,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from xml.parsers.expat import ExpatError
 
-from gossamer.cli.service.home import ServiceError, device_environment, hub_environment
+from gossamer.cli.service.home import ServiceError, device_environment, hub_environment, proxy_environment
 from gossamer.cli.service.running import lasting_command
 from gossamer.cli.service.unit import MARK
 from gossamer.common.system import shell
@@ -35,7 +35,7 @@ class LaunchAgent:
             "Comment": MARK,
             "ProgramArguments": [*lasting_command(), *arguments],
             "WorkingDirectory": str(home.data_folder),
-            "EnvironmentVariables": hub_environment() | device_environment(),
+            "EnvironmentVariables": hub_environment() | device_environment() | proxy_environment(),
             "StandardErrorPath": str(home.logs_folder / LOG),
             "RunAtLoad": True,
             "KeepAlive": {"SuccessfulExit": False},

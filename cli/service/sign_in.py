@@ -14,7 +14,7 @@ from gossamer.cli.service.home import (
     check_startable,
     command_line,
     remembered_settings,
-    token_advice,
+    secrets_advice,
 )
 from gossamer.cli.service.launch_agent import LaunchAgent
 from gossamer.cli.service.running import node_in
@@ -71,7 +71,7 @@ def install(common: CommandContext, launcher: Launcher, *, now: bool, bootstrap_
         f"wrote     {file}",
         f"home      {home.data_folder}",
         f"next      {when} whenever you sign in, {launcher.where}",
-        *token_advice(),
+        *secrets_advice(),
         *remembered_settings(home),
     ]
     result = {"file": str(file), "unit": file.name, "home": str(home.data_folder), "started": now, "next": []}

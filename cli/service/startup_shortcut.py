@@ -7,7 +7,7 @@ import subprocess
 from collections.abc import Sequence
 from pathlib import Path
 
-from gossamer.cli.service.home import device_environment, hub_environment
+from gossamer.cli.service.home import device_environment, hub_environment, proxy_environment
 from gossamer.cli.service.running import lasting_command
 from gossamer.cli.service.unit import MARK
 from gossamer.common.errors import GossamerError
@@ -24,7 +24,8 @@ class StartupShortcut:
         self.start_advice = f"open {self.file}"
 
     def write(self, arguments: Sequence[str], home: Home) -> None:
-        variables = [f"{name}={value}" for name, value in (hub_environment() | device_environment()).items()]
+        carried = hub_environment() | device_environment() | proxy_environment()
+        variables = [f"{name}={value}" for name, value in carried.items()]
         program, *words = [*lasting_command(RESTARTER), *variables, *arguments]
         line = subprocess.list2cmdline(words)
         shortcuts.write(self.file, shortcuts.Shortcut(program, line, home.data_folder, MARK))

@@ -15,6 +15,7 @@ import shutil
 import subprocess
 import sys
 from collections.abc import Sequence
+from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 from tempfile import mkdtemp
@@ -206,6 +207,11 @@ def _remove_unused_packages(installation: Installation) -> None:
             pointer.unlink()
     for folder in (*unused, *cache.glob("sdists-*/path")):
         shutil.rmtree(folder, ignore_errors=True)
+    # uv keeps a second link to each downloaded file. `uv cache prune` would wait for the uv that runs this script.
+    for file in cache.glob("files-*/**/*"):
+        with suppress(OSError):
+            if file.is_file() and file.stat().st_nlink == 1:
+                file.unlink()
 
 
 def _put_on_path(installation: Installation) -> None:

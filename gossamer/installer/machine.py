@@ -71,7 +71,10 @@ def file_version(library: Path) -> tuple[int, ...]:
 def check_space(root: Path, needed: int) -> None:
     """What the cache holds already is not downloaded again. Raises InstallError."""
     if (free := shutil.disk_usage(root).free) < needed:
-        needed -= sum(file.lstat().st_size for file in (root / "cache").rglob("*"))
+        files = (each.lstat() for each in (root / "cache").rglob("*"))
+        needed -= sum(
+            {each.st_ino: each.st_size for each in files}.values()
+        )  # A file may have several links.
     if free < (needed := max(SPARE_BYTES, needed)):
         raise InstallError(
             f"the installation needs {needed / GB:.1f} GB in {root}, and {free / GB:.1f} GB are free",

@@ -24,6 +24,7 @@ from gossamer.common.background import open_service_nursery
 from gossamer.common.disk_space import require_space
 from gossamer.common.errors import GossamerError
 from gossamer.common.formatting import format_bytes
+from gossamer.common.proxies import name_socks_version, route_advice
 from gossamer.common.system import shell
 from gossamer.node.downloads.disk_space import warn_if_export_would_not_fit
 from gossamer.node.downloads.meter import count_download, counting_growth
@@ -305,6 +306,7 @@ def _library() -> Any:
             why=f"they are an optional extra of gossamer ({error})",
             fix=INSTALL,
         ) from error
+    name_socks_version()
     return huggingface_hub
 
 
@@ -382,5 +384,5 @@ def _unavailable(name: str, reason: str) -> HubSilent:
     return HubSilent(
         f"the Hugging Face hub is not responding: {name} cannot be downloaded",
         why=reason,
-        fix=["try again later", "or pass the model's directory: --base DIRECTORY"],
+        fix=[route_advice("HF_ENDPOINT"), "or pass the model's directory: --base DIRECTORY"],
     )

@@ -25,6 +25,7 @@ import structlog
 from gossamer.common.disk_space import require_space
 from gossamer.common.errors import Fix, GossamerError
 from gossamer.common.formatting import format_bytes
+from gossamer.common.proxies import name_socks_version, route_advice
 from gossamer.common.system import shell
 from gossamer.common.system.files import link_or_copy, replace
 from gossamer.node.downloads.hub_slices import SplitSlice, write_rows
@@ -179,6 +180,7 @@ def link_files(name: HubName, files: Mapping[str, Path]) -> Path:
 
 @contextlib.contextmanager
 def explaining(name: HubName) -> Iterator[None]:
+    name_socks_version()
     try:
         yield
     except GossamerError:
@@ -455,8 +457,11 @@ def explained(name: HubName, error: Exception) -> HubDataError:
         status
         or type(error).__module__.startswith("http")
         or isinstance(error, ConnectionError | TimeoutError)
+        or "proxy" in text.lower()
     ):
-        return _not_found(name, f"the Hugging Face hub is not responding ({kind})", "try again later")
+        return _not_found(
+            name, f"the Hugging Face hub is not responding ({kind})", route_advice("HF_ENDPOINT")
+        )
     else:
         why, fix = f"{kind}: {text}", "download its files yourself, and pass their folder"
     return HubDataError(f"cannot download the data set {repository}", why=why, fix=fix)

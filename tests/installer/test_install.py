@@ -134,8 +134,25 @@ def test_packages_that_no_kept_version_uses_are_removed(machine) -> None:
         (cache / name / f"{name}.dist-info").mkdir(parents=True)
         (cache.parent / "wheels-v8").mkdir(exist_ok=True)
         (cache.parent / "wheels-v8" / f"{name}.rev").write_text(name)
+        (cache.parent / "files-v0").mkdir(exist_ok=True)
+        (cache / name / "library").touch()
+        (cache.parent / "files-v0" / f"{name}.file").hardlink_to(cache / name / "library")
     machine.install("two")
-    assert sorted(each.name for each in cache.parent.glob("*/*")) == ["torch-2", "torch-2.rev"]
+    assert sorted(each.name for each in cache.parent.glob("*/*")) == [
+        "torch-2",
+        "torch-2.file",
+        "torch-2.rev",
+    ]
+
+
+def test_a_cached_file_with_two_links_saves_its_space_once(machine) -> None:
+    machine.free, cache = 2 * 10**9, machine.installation.root / "cache"
+    cache.mkdir()
+    with (cache / "first").open("wb") as sparse:
+        sparse.truncate(6 * 10**8)
+    (cache / "second").hardlink_to(cache / "first")
+    with pytest.raises(InstallError, match=r"needs 2\.4 GB"):
+        install.machine.check_space(machine.installation.root, 3 * 10**9)
 
 
 def test_a_new_terminal_is_promised_only_if_it_has_the_command(machine, capsys) -> None:

@@ -20,9 +20,8 @@ from gossamer.node.state.persistent_state import STATE_FILE, NodeState
 from gossamer.training.models.streaming.loading import FrozenBase
 from gossamer.training.outer.model_hash import model_hash
 from tests.cli.ballot.voters import code_of
-from tests.cli.commands.model.test_judged_export import FAST, FP32, ROWS, save_spoiled_by_rounding
 from tests.cli.commands.planning.taught_runs import started, text_of, write
-from tests.cli.commands.stored_runs import store_text_run
+from tests.cli.commands.stored_runs import FAST, FP32, ROWS, save_spoiled_by_rounding, store_text_run
 from tests.cli.fake_node import MERGE
 from tests.devices.runs import relative_error
 from tests.training.tiny_models import CHATML, save_model

@@ -24,7 +24,19 @@ from gossamer.training.spec.models import GptSpec
 from gossamer.training.spec.run_spec import RunSpec, canonical_bytes, parse_run_spec, run_id
 from gossamer.training.spec.sections import AdamWSpec, StdlibDataSpec, TrainSpec
 from tests.cli.fake_node import MERGE
-from tests.training.tiny_models import TUNED
+from tests.training.tiny_models import TUNED, save_model
+
+ROWS = '[model.lora]\nrank = 2\ntrain_tokens = ["e"]\n'
+FAST = '[optimizer]\nkind = "adamw"\nlearning_rate = 0.01\nwarmup_steps = 0\n'
+FP32 = '[train]\nprecision = "fp32"\n'
+"""Otherwise an export scores in bf16 on the CPUs that multiply it."""
+
+
+def save_spoiled_by_rounding(folder, kind="llama"):
+    model = save_model(folder, kind)
+    for parameter in model.parameters():
+        parameter.data += 0.3 * torch.randn_like(parameter)
+    model.save_pretrained(folder)
 
 
 def store_text_run(home, base, sections="[model.lora]\nrank = 2\n", *, steps=1, frozen=RESIDENT_FP32):

@@ -195,6 +195,15 @@ def test_the_unit_keeps_what_decides_the_device(gossamer, systemd, ready, monkey
     assert {f"{name}={value}" for name, value in variables.items()} <= set(directives(text)["Environment"])
 
 
+def test_the_unit_keeps_a_proxy_unless_it_has_a_password(gossamer, systemd, ready, monkeypatch) -> None:
+    monkeypatch.setenv("https_proxy", "http://127.0.0.1:3128")
+    monkeypatch.setenv("ALL_PROXY", "socks5://ada:made-up@127.0.0.1:1080")
+    out = gossamer("service", "install").out
+    text = (systemd.user_units / "gossamer.service").read_text()
+    assert "https_proxy=http://127.0.0.1:3128" in directives(text)["Environment"]
+    assert ("ALL_PROXY" in out, "made-up" in out + text) == (True, False)
+
+
 def test_a_program_whose_path_systemd_refuses_is_started_by_a_shell(
     gossamer, systemd, ready, monkeypatch
 ) -> None:

@@ -9,7 +9,9 @@ import sys
 from collections.abc import Iterator
 from pathlib import Path
 from types import SimpleNamespace
+from urllib.parse import urlsplit
 
+import huggingface_hub
 import pytest
 import trio
 
@@ -189,6 +191,24 @@ async def test_silent_hub_times_out(served: HubMock) -> None:
     served.silent = True
     with trio.fail_after(10), pytest.raises(hub.HubSilent, match="not responding"):
         await spec_based_on(spec_of(), None)
+
+
+@pytest.mark.parametrize("scheme", ["socks", "socks4"])
+async def test_a_desktop_s_socks_proxy_works_or_is_named(served: HubMock, monkeypatch, scheme: str) -> None:
+    """The mock is exempt from the proxy, which the client sets up all the same."""
+    monkeypatch.setenv(
+        "all_proxy", f"{scheme}://ada:made-up@{urlsplit(huggingface_hub.constants.ENDPOINT).netloc}"
+    )
+    monkeypatch.setenv("no_proxy", "127.0.0.1")
+    huggingface_hub.close_session()
+    try:
+        await hub.find_model(NAME, None)
+        advice = ""
+    except hub.HubSilent as error:
+        advice = f"{error.why} {error.fix}"
+    finally:
+        huggingface_hub.close_session()
+    assert ("all_proxy" in advice, bool(advice), "made-up" in advice) == (scheme == "socks4",) * 2 + (False,)
 
 
 async def test_interrupted_download_raises_hub_silent(served: HubMock) -> None:

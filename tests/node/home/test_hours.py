@@ -1,6 +1,8 @@
 """The daily hours, and how they combine with ``pause`` and ``resume``, on an injected clock."""
 
 import contextlib
+import struct
+import sys
 import time
 from types import SimpleNamespace
 
@@ -13,6 +15,7 @@ from gossamer.common.errors import GossamerError
 from gossamer.gossip.notifier import ChangeNotifier
 from gossamer.netsim.world.disk import SimDisk
 from gossamer.node.home.hours import Hours
+from gossamer.node.home.machine_time import machine_time
 from gossamer.node.progress.pause import CLOCK_POLL_S, FILE, RETRY_S, Pause, check_standby, starts_paused
 from gossamer.training.spec.run_spec import parse_run_spec
 
@@ -133,3 +136,12 @@ def test_one_byte_mode_refuses_both_options(trains, hours, flag):
         check_standby(
             parse_run_spec('name = "probes"\ninit = "shared"\n[one_byte]'), trains=trains, hours=hours
         )
+
+
+@pytest.mark.skipif(sys.platform == "win32", reason="Windows keeps its time zone in no file")
+def test_the_local_time_follows_a_change_of_the_machine_s_zone(tmp_path, monkeypatch):
+    monkeypatch.setenv("TZ", f":{tmp_path / 'localtime'}")
+    for hours in (0, 6):
+        zone = struct.pack(">4s16x6llbb4s", b"TZif", 0, 0, 0, 0, 1, 4, hours * HOUR, 0, 0, b"ABC")
+        (tmp_path / "localtime").write_bytes(zone)
+        assert machine_time(9 * HOUR).tm_hour == 9 + hours

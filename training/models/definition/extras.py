@@ -17,6 +17,7 @@ LIBRARIES = (
     "jinja2>=3.1.6,<3.2",
     "opacus>=1.6,<1.7",
     "peft>=0.22,<0.23",
+    "socksio>=1,<1.1",
     "tokenizers>=0.22,<0.24",
     TRANSFORMERS,
 )

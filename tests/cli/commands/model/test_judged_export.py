@@ -33,7 +33,7 @@ from gossamer.training.models.tuning.tuned_model import TunedModel
 from gossamer.training.spec.run_spec import parse_run_spec
 from tests.cli.commands.model.reference_answers import transformers_answer
 from tests.cli.commands.model.waiting import wait_finished
-from tests.cli.commands.stored_runs import store_text_run
+from tests.cli.commands.stored_runs import FAST, FP32, ROWS, save_spoiled_by_rounding, store_text_run
 from tests.devices.runs import relative_error
 from tests.node.daemon.in_process import daemon_main
 from tests.training.models.altered_models import forget_end
@@ -41,11 +41,6 @@ from tests.training.publish import gguf_models
 from tests.training.publish.llama_answers import llama_answer
 from tests.training.streamed_runs import run_on
 from tests.training.tiny_models import CHATML, TUNED, edit_json, save_model
-
-ROWS = '[model.lora]\nrank = 2\ntrain_tokens = ["e"]\n'
-FAST = '[optimizer]\nkind = "adamw"\nlearning_rate = 0.01\nwarmup_steps = 0\n'
-FP32 = '[train]\nprecision = "fp32"\n'
-"""Otherwise an export scores in bf16 on the CPUs that multiply it."""
 
 
 @pytest.fixture
@@ -126,13 +121,6 @@ def test_adapters_with_trained_rows_name_their_layers_in_a_way_that_sglang_refus
     pattern = json.loads(Path("small/adapter_config.json").read_text())["target_modules"]
     assert re.fullmatch(pattern, "model.layers.0.self_attn.q_proj")
     assert not re.fullmatch(pattern, "lm_head")
-
-
-def save_spoiled_by_rounding(folder, kind="llama"):
-    model = save_model(folder, kind)
-    for parameter in model.parameters():
-        parameter.data += 0.3 * torch.randn_like(parameter)
-    model.save_pretrained(folder)
 
 
 @pytest.mark.parametrize("kind", ["llama", "gpt2"])
