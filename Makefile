@@ -2,7 +2,7 @@
 SHELL := /bin/bash
 .SHELLFLAGS := -euo pipefail -c
 .DELETE_ON_ERROR:
-.PHONY: install wheels demo docs test test-system test-slow test-gpu test-cuda test-windows test-cpus test-lowest test-newest test-transformers check unit processes simulations stand-in bench experiments one-byte-tuning worth campaign homes clean
+.PHONY: install wheels demo docs test test-system test-slow test-gpu test-cuda test-windows test-cpus test-lowest test-newest test-transformers check unit processes simulations stand-in experiments one-byte-tuning worth campaign homes clean
 
 # Without cached bytecode, every test process would compile all test files and parts of transformers again.
 unexport PYTHONDONTWRITEBYTECODE
@@ -131,10 +131,6 @@ simulations: $(READY)
 # The stand-in device replaces torch's accelerator for a whole process, so its tests get their own.
 stand-in: $(READY)
 	$(PYTEST) --stand-in $(WITH_DEVICES) -m "not slow"
-
-bench: $(READY)  ## the speed of single components; gossipy calibrates the speed of this machine
-	$(PIP) -c constraints.txt gossipy-dfl
-	$(BIN)/python -m benchmarks
 
 experiments: $(READY)  ## run the full experiments and write the tables and plots of docs/RESEARCH.md
 	$(BIN)/python -m benchmarks.sim.experiments

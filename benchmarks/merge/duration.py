@@ -31,7 +31,6 @@ import msgspec
 import trio
 from msgspec.structs import replace
 
-from benchmarks.harness import Figure
 from benchmarks.merge import process_usage, stub_node, stub_trainer
 from benchmarks.merge.averaging_rivals import torchft_s
 from benchmarks.merge.process_usage import MemoryPeaks
@@ -232,17 +231,6 @@ def _spent(node: StubNode) -> tuple[float, float]:
     """Return the bytes sent and the CPU seconds used since the node started."""
     assert node.status is not None
     return node.status.bytes_sent, process_usage.cpu_s(node.row().pid)
-
-
-async def measure(repeats: int = 5) -> list[Figure]:
-    """Measure seconds per merge, for the default run and for fp32 updates. ``main`` compares them with torchft."""
-    figures = []
-    for name, wire in (("the default run", "nf2"), ("fp32", "fp32")):
-        result = await measure_merges(4, 10, wire, repeats)
-        figures.append(
-            Figure(f"merge of {result.parameters / 1e6:.1f} M values, 4 nodes, {name}", "s", result.seconds)
-        )
-    return figures
 
 
 def main() -> None:

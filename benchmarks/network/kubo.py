@@ -4,7 +4,6 @@ The nodes serve the DHT and relay with kubo's default limits: two minutes and 12
 other. conda-forge has the program, ``ipfs``, in its package ``kubo``.
 """
 
-import argparse
 import contextlib
 import json
 import os
@@ -18,11 +17,6 @@ from benchmarks.internet import Host, Unavailable
 
 PORT = 4001
 START_POLLS, POLL_S = 600, 0.1
-
-
-def add_ipfs_option(parser: argparse.ArgumentParser) -> None:
-    """Add ``--ipfs``, the program to run."""
-    parser.add_argument("--ipfs", default="ipfs", help="kubo's program (default: ipfs on the PATH)")
 
 
 class Kubo:
