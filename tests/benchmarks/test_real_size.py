@@ -3,7 +3,7 @@
 import pytest
 
 from benchmarks.merge.real_size import scripts
-from benchmarks.merge.real_size.__main__ import CRASHES, DEFAULT_CASES, main
+from benchmarks.merge.real_size.__main__ import DEFAULT_CASES, main
 from benchmarks.merge.real_size.cases import Case
 from benchmarks.merge.real_size.measure import measure
 from gossamer.training.outer import partitions
@@ -14,23 +14,18 @@ SMALL_CASES = (
     "night-members2-size135-age1-partitions8",
     "slow-members3-age2-partitions12",
     "relayed-members2-age2-partitions8",
-    "stop-members3-age1",
-    "handover-members3-age9-public-partitions12",
     "shifts-age9-public-partitions16",
     "crowd-members3-size135-age1",
-    "steady-members2-size135-age1",
     "outage-members2-size135-age1-away150-partitions8",
     "abandoned-members2-size135-age1-away100",
     "fork-members3-size70-age1-partitions12",
-    "reboot-members2-size135-age1-away100",
-    "pause-members2-size135-age1-away60-partitions8",
-    "finish-members2-size135-age1",
-    "limit-members3-age1-partitions12",
-    "spike-members2-age2-partitions128",
     "budget-members3-size70-age1-budget40-hours168-watch20-slowdown16-partitions12",
-    *(f"{name}-partitions12" for name in CRASHES),
+    "crash-members3-age1-old-twice-partitions12",
 )
-"""Each script and each kind of crash, with few members, values, partitions or earlier merges to save time."""
+"""What only real sizes show, with few members, values, partitions or earlier merges to save time.
+
+``tests/netsim/swarms`` covers pauses, ends, limits, spikes, restarts and the other kinds of crash.
+"""
 
 
 @pytest.mark.parametrize("name", SMALL_CASES)

@@ -2,6 +2,7 @@
 
 from types import SimpleNamespace
 from typing import Any, cast
+from unittest.mock import Mock
 
 import msgspec
 import numpy as np
@@ -22,7 +23,7 @@ from gossamer.gossip.merge.rules.weighting import capped_weights
 from gossamer.gossip.messages import BlobRef
 from gossamer.netsim.checkers.base import FAILURES_MAX, BaseChecker, MachineView, WorldView
 from gossamer.netsim.checkers.contributions import average, blob_ref_of
-from gossamer.netsim.checkers.order import Agreement
+from gossamer.netsim.checkers.order import Agreement, Monotonic
 from gossamer.netsim.checkers.swarm import FinalAgreement
 from gossamer.netsim.world.disk import SimDisk
 from gossamer.training.outer.averaging import weighted_average
@@ -444,3 +445,17 @@ async def test_durable_update_can_replace_durable_results(
 async def test_blob_references_match_the_store(size: int, autojump_clock: object) -> None:
     data = bytes(size)
     assert blob_ref_of(data) == (await manifest_of(data))[0]
+
+
+@pytest.mark.parametrize("has_returned", [True, False])
+def test_merge_points_may_fall_to_the_first_merge_after_a_return_to_genesis(failures, has_returned) -> None:
+    checker, node = Monotonic(world := world_of(1), lambda *failure: failures.append(failure)), Mock()
+    checker._incarnations[0], checker._may_be_rewound = 0, lambda _: False
+    node.mode.trainer.step = node.mode.merger.head_participants = node.contact.registers.incarnation = 1
+    node.mode.schedule.is_final.return_value = False
+    for points in (5, 1):
+        node.mode.schedule.points_passed = points
+        checker.ended(world.machines[0], node, "stopped")
+        if has_returned:
+            checker._note_yield(0, [])
+    assert bool(failures) != has_returned

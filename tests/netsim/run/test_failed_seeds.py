@@ -21,11 +21,11 @@ def case(seed, situation, *, staged_in=None, scenario=WITH_FOUNDER, until_s=None
 @pytest.mark.parametrize(
     ("scenario", "seed", "until_s"),
     [
-        case(64183, "proposers compete during long evaluations"),
+        case(64183, "proposers compete during long evaluations", staged_in="test_checkers"),
         case(65005, "a large model restarts from an old checkpoint"),
-        case(65046, "a slow proposer refuses the next turn"),
+        case(65046, "a slow proposer refuses the next turn", staged_in="test_checkers"),
         case(65069, "a member trains on while an earlier offer is merged"),
-        case(66022, "volunteers lag behind a voter with a full disk"),
+        case(66022, "volunteers lag behind a voter with a full disk", staged_in="test_checkers"),
         case(66023, "a keeper has a full disk", staged_in="test_stalls"),
         case(140011, "only another branch has merged an offer", staged_in="test_stray_offers"),
         case(140038, "an earlier offer weighs as much as a final one", staged_in="test_progress"),
@@ -42,7 +42,12 @@ def case(seed, situation, *, staged_in=None, scenario=WITH_FOUNDER, until_s=None
         case(410014, "the founder is off after it has moved alone", scenario=CHANGING),
         case(410024, "eight members follow two changes", staged_in="test_plan_changes", scenario=CHANGING),
         case(420065, "a joiner moves before it has saved an address", scenario=CHANGING),
-        case(420078, "an honest round has more than four proposals", scenario=CHANGING),
+        case(
+            420078,
+            "an honest round has more than four proposals",
+            staged_in="test_backstop",
+            scenario=CHANGING,
+        ),
         case(430009, "a member with long steps offers too late", scenario=CHANGING, until_s=700),
         case(430019, "the power fails while a checkpoint waits for a merge", scenario=CHANGING),
         case(430094, "a change of plan meets a merge that has stalled", scenario=CHANGING, until_s=1150),
@@ -62,7 +67,7 @@ def case(seed, situation, *, staged_in=None, scenario=WITH_FOUNDER, until_s=None
         case(462075, "a member's last merge comes after the change of plan", scenario=CHANGING),
         case(462088, "a member sleeps while it follows", scenario=CHANGING, staged_in="test_plan_changes"),
         case(463088, "late merges are compressed", scenario=CHANGING, staged_in="test_plan_changes"),
-        case(463127, "a member returns to genesis and catches up", scenario=CHANGING),
+        case(463127, "a member returns to genesis and catches up", staged_in="test_rules", scenario=CHANGING),
         case(880017, "a change of plan meets a separate branch", scenario=CHANGING),
     ],
 )

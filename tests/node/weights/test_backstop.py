@@ -37,3 +37,13 @@ async def test_only_large_or_repeated_harm_causes_a_warning(nursery, log_entries
         backstop.adopted(record)
     assert bool(backstop.problem) == warns
     assert sum(entry["log_level"] == "warning" for entry in log_entries) == warns
+
+
+async def test_an_honest_round_may_have_a_proposal_from_each_of_many_members(nursery):
+    values = Mock(shape=Mock(rotation=1), assemble=AsyncMock(return_value=REFERENCE))
+    backstop = Backstop(Mock(measures=["curve"]), values, "local")
+    backstop._is_due, backstop._loss = AsyncMock(return_value=True), AsyncMock(return_value=REFERENCE)
+    nursery.start_soon(backstop.run)
+    await wait_all_tasks_blocked()
+    for member in range(16):
+        assert not await backstop.worsens_loss(Mock(height=1, results=[member]), REFERENCE, keep_own=False)
