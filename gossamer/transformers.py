@@ -8,7 +8,7 @@ from functools import partial
 from itertools import islice
 from typing import Any
 
-from accelerate import skip_first_batches
+from accelerate import skip_first_batches  # type: ignore[import-untyped]
 from packaging.specifiers import SpecifierSet
 from transformers import Trainer, TrainerCallback, __version__
 

@@ -9,8 +9,8 @@ import ipaddress
 from collections.abc import Iterable, Sequence
 from typing import Literal, get_args
 
+from gossamer.p2p.circuits import split_circuit
 from gossamer.p2p.eviction import LOCAL, RANGE_CACHE_SIZE, range_of_host
-from gossamer.p2p.libp2p.relay.client import split_circuit
 from gossamer.p2p.transport import PeerId
 
 DNS_RANGE = "names"

@@ -1,13 +1,17 @@
-"""Describes a run's data in one line, from its spec alone. The result may hold a stranger's text, so escape it."""
+"""Describes a run's model and data in one line, from its spec. The result may hold a stranger's text, so escape it."""
 
 from gossamer.common.formatting import format_bytes
 from gossamer.training.data.loading.kinds import WANTED
-from gossamer.training.spec.models import MlpSpec
+from gossamer.training.spec.models import MlpSpec, describe_model
 from gossamer.training.spec.run_spec import RunSpec
 from gossamer.training.spec.sections import JsonlDataSpec, TextDataSpec
 from gossamer.training.spec.shared_data import SharedDataSpec
 
 GENERAL_TEXT, GENERAL_WEIGHT = "HuggingFaceFW/fineweb-edu:sample-10BT", 10
+
+
+def model_text(spec: RunSpec) -> str:
+    return describe_model(spec.model) + (" in one-byte mode" if spec.one_byte else "")
 
 
 def data_text(spec: RunSpec) -> str:

@@ -91,17 +91,21 @@ def change(
     The run keeps its weights, its history and its invites. A length counts from now. Only a steward,
     or the founder of a private run, can do this.
     """
-    from gossamer.cli.changes.view import plan_rows, rows_text
-    from gossamer.node.changes.planning import ChangeRequest, plan_change, plan_undo
-    from gossamer.node.daemon.context import wall_time_s
     from gossamer.node.daemon.control.socket import Change, GetStatus
-    from gossamer.node.daemon.own_data import OwnData
-    from gossamer.node.shared_data.records import discarded_on_error
-    from gossamer.node.starting.gated import check_change
 
     if sum(each is not None for each in (steps, epochs, time_s)) > 1:
         raise typer.BadParameter("--steps, --epochs and --for each set the length; give only one")
     status, home = common.request("status", GetStatus(), result_type=NodeStatus), common.home
+    from gossamer.node.changes.permission import changeable_run
+
+    changeable_run(home, status)
+    from gossamer.cli.changes.view import plan_rows, rows_text
+    from gossamer.node.changes.planning import ChangeRequest, plan_change, plan_undo
+    from gossamer.node.daemon.context import wall_time_s
+    from gossamer.node.daemon.own_data import OwnData
+    from gossamer.node.shared_data.records import discarded_on_error
+    from gossamer.node.starting.gated import check_change
+
     request = ChangeRequest(
         data=single_data(paths),
         removed=tuple(remove or ()),

@@ -18,11 +18,10 @@ MOVE_S_MAX = 6 * 3600
 """A service manager restarts a node that is not up again by then. Its downloads then resume."""
 
 
-def follow(common: CommandContext, run: bytes, name: str) -> RunSpec:
+def follow(common: CommandContext, run: bytes, name: str, *, is_rendezvous: bool = False) -> RunSpec:
     """Store the successor of ``run`` and return it. Raises GossamerError if it lacks a consent that it needs."""
     from gossamer.cli.changes.view import rows_text
     from gossamer.node.changes.entering import decided_successor, enter_successor
-    from gossamer.node.changes.purging import delete_withdrawn
     from gossamer.node.daemon.context import run_with_status
     from gossamer.node.daemon.process.service_manager import ServiceManager
     from gossamer.node.rules.plans import changes_of
@@ -42,8 +41,12 @@ def follow(common: CommandContext, run: bytes, name: str) -> RunSpec:
         trio.run(run_with_status, home, name, successor, partial(enter_successor, home, past, successor))
     if past_run(home, run_id(successor)) is None:
         raise typer.Exit  # The user has stopped it.
-    with home.translate_errors():
-        delete_withdrawn(home, successor)
+    before, after = ({each.listing for each, _ in spec.shared_sources} for spec in (past.spec, successor))
+    if not is_rendezvous or successor.withdrawals or before - after:
+        from gossamer.node.changes.purging import delete_withdrawn  # It loads PyTorch.
+
+        with home.translate_errors():
+            delete_withdrawn(home, successor)
     return successor
 
 

@@ -137,7 +137,7 @@ async def _addresses_of_interfaces(listen: Sequence[str]) -> Sequence[str]:
 
 def _sockets(listen: Sequence[str]) -> list[str]:
     """Return the listen addresses that are not relay circuits."""
-    from gossamer.p2p.libp2p.relay.client import split_circuit
+    from gossamer.p2p.circuits import split_circuit
 
     return [address for address in listen if split_circuit(address) is None]
 

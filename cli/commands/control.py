@@ -231,14 +231,14 @@ def _await_saving(common: CommandContext) -> bool:
 
     try:
         with common.activity("merging the last steps and writing a checkpoint"):
-            call(common.home.control_socket, "wait_saved", timeout_s=STOP_S_MAX)
+            answer: dict[str, bool] = call(common.home.control_socket, "wait_saved", timeout_s=STOP_S_MAX)
     except NoDaemon:
         return False
     except ControlError as error:
         if error.code not in ("NoDaemon", "Gone", "BadRequest"):
             raise
         return False
-    return True
+    return answer.get("has_steps", True)
 
 
 def _await_end(common: CommandContext) -> None:

@@ -94,7 +94,9 @@ def _following(common: CommandContext, request: StartRequest, node: Callable[[],
             return node()
         except PlanChanged as changed:
             left = changed.run
-        successor = follow(common, left, request.config(common.home).name)
+        successor = follow(
+            common, left, request.config(common.home).name, is_rendezvous=request.is_rendezvous
+        )
         if successor.shared_data:  # The successor has its own copy of the records.
             request = replace(request, settings={**request.settings, "data_path": None, "columns": None})
         node = partial(_run, common, request, Resume(run_id(successor)), None)

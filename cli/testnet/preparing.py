@@ -160,7 +160,7 @@ def _with_founder(options: UpOptions, spec: RunSpec) -> RunSpec:
     """Let the first node change the plan, unless the testnet has already begun with another founder."""
     if (begun := options.folder / "run.toml").exists() and is_claimed(options.folder) and not options.fresh:
         return structs.replace(spec, founder=load_run_spec(begun).founder)
-    if spec.one_byte or (options.run and not spec.founder):
+    if options.run and not spec.founder:
         return spec
     return structs.replace(spec, founder=founder_of(supervisor_home(options.folder)))
 

@@ -194,7 +194,8 @@ def logs_table(logs: Sequence[LogStatus]) -> Table:
 
 
 def _run_text(status: NodeStatus) -> str:
-    named = f" ({status.run_id[:16]})" if status.run_id else ""
+    ids = dict.fromkeys(each[:16] for each in (status.run_id, status.first_run_id) if each)
+    named = f" ({', joined as '.join(ids)})" if ids else ""
     # Quote the name "run" (from the README's run.toml), which would look like a repeated label.
     name = '"run"' if status.run_name == "run" else escape(status.run_name)
     return f"{name}{named}" + ("  invite only" if status.private else "")

@@ -25,6 +25,7 @@ from gossamer.node.home.folder import SPEC_FILE, AlreadyRunning, Home
 from gossamer.node.home.testnet_member import TestnetMember, end_with_process
 from gossamer.node.model.loop_successor import succeed_loop
 from gossamer.node.params import Params
+from gossamer.node.planning.founder import with_founder
 from gossamer.node.runs.past_runs import PastRun, past_run, past_runs
 from gossamer.node.runs.successors import successor_of
 from gossamer.node.status import NodeStatus
@@ -134,8 +135,7 @@ class NodeLauncher:
 
     def create_run(self, new_spec: Callable[[str], RunSpec]) -> RunSpec:
         spec = new_spec(self._where)
-        if self._config.public:
-            spec = for_strangers(spec)
+        spec = for_strangers(spec) if self._config.public else with_founder(self.home, spec)
         self.run = run_id(spec)
         self.home.create()
         if self._private is not False and not self._config.public:

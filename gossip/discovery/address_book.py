@@ -29,8 +29,8 @@ from gossamer.common.limits import Limits
 from gossamer.gossip.address_ranges import most_diverse, range_of, ranges_of
 from gossamer.gossip.disk import Disk
 from gossamer.gossip.stored_file import INDENTED_JSON, StoredFile
+from gossamer.p2p.circuits import split_circuit
 from gossamer.p2p.identity.keys import public_key_of
-from gossamer.p2p.libp2p.relay.client import split_circuit
 from gossamer.p2p.libp2p.security.foreign_keys import id_bytes
 from gossamer.p2p.transport import PeerId, PeerInfo
 

@@ -10,7 +10,7 @@ from collections import Counter
 from collections.abc import Callable, Collection, Sequence
 
 from gossamer.gossip.address_ranges import SCOPES, is_public_host, scope_of
-from gossamer.p2p.libp2p.relay.client import split_circuit
+from gossamer.p2p.circuits import split_circuit
 from gossamer.p2p.libp2p.tcp.listening import host_and_port, multiaddr_of
 from gossamer.p2p.transport import Transport
 

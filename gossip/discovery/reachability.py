@@ -23,7 +23,7 @@ from gossamer.gossip.discovery.connection_manager import ConnectionManager
 from gossamer.gossip.discovery.messages import REACH_PROTOCOL, DialBack, WantDialBack
 from gossamer.gossip.discovery.own_addresses import OwnAddresses
 from gossamer.gossip.membership.swarm import Swarm
-from gossamer.p2p.libp2p.relay.client import circuit_address, split_circuit
+from gossamer.p2p.circuits import circuit_address, split_circuit
 from gossamer.p2p.libp2p.tcp.listening import multiaddr_of
 from gossamer.p2p.transport import PeerId, PeerInfo
 

@@ -12,6 +12,7 @@ from msgspec.structs import replace
 from gossamer.common.errors import GossamerError, UsageError
 from gossamer.common.formatting import duration, format_bytes
 from gossamer.node.changes.cutting import Part
+from gossamer.node.changes.permission import changeable_run
 from gossamer.node.changes.sources import SourceEditor, parts_of, reweighted, with_parts
 from gossamer.node.changes.undoing import plan_undoing
 from gossamer.node.changes.withdrawing import Withdrawals
@@ -19,7 +20,6 @@ from gossamer.node.downloads.files import FOLDER
 from gossamer.node.downloads.hub_data import HubName
 from gossamer.node.home.config import NodeConfig
 from gossamer.node.home.folder import Home
-from gossamer.node.peers.stewards import not_entitled
 from gossamer.node.planning.continued_run import remembered_data
 from gossamer.node.planning.data_files import DataSummary, locate_data
 from gossamer.node.planning.history import with_stated
@@ -36,9 +36,8 @@ from gossamer.node.planning.shared_data import stored_location
 from gossamer.node.planning.text_checks import PlanWarning, text_warnings
 from gossamer.node.rules.plans import Rows, changes_of, first_plan, steps_before, terms_of
 from gossamer.node.runs.lineage import rate_share, training_after, with_earlier
-from gossamer.node.runs.past_runs import past_run
 from gossamer.node.runs.plans import stored_plans
-from gossamer.node.runs.stored_run import StoredRun, step_at
+from gossamer.node.runs.stored_run import step_at
 from gossamer.node.shared_data.pinning_pairs import read_run_pairs, with_pairs, with_pairs_checked_in
 from gossamer.node.shared_data.provenance import Provenance
 from gossamer.node.status import NodeStatus, nothing_to_change_from
@@ -96,7 +95,7 @@ class ChangedPlan:
 
 def plan_undo(home: Home, status: NodeStatus, now_s: float) -> ChangedPlan:
     """Raises GossamerError."""
-    run = _changeable(home, status)
+    run = changeable_run(home, status)
     undoing, done = trio.run(plan_undoing, home, run, now_s), step_at(run.spec, run.chain.current_round.point)
     again = PlanWarning(
         "the last change is undone already, so this undoes an earlier one", "see: gossamer status"
@@ -112,7 +111,7 @@ def plan_change(
     home: Home, status: NodeStatus, request: ChangeRequest, config: NodeConfig, now_s: float
 ) -> ChangedPlan:
     """Plan what ``request`` asks of the run that has this ``status``. Raises GossamerError or OSError."""
-    run = _changeable(home, status)
+    run = changeable_run(home, status)
     _check(run.spec, status, request)
     done, step_s = step_at(run.spec, run.chain.current_round.point), _step_s(status)
     before = spec = rest_of(run, done)
@@ -293,25 +292,6 @@ def _with_card(spec: RunSpec, request: ChangeRequest) -> RunSpec:
 def _step_s(status: NodeStatus) -> float | None:
     left = status.steps_total - status.progress
     return status.remaining_s / left if status.remaining_s and left > 0 else None
-
-
-def _changeable(home: Home, status: NodeStatus) -> StoredRun:
-    past = past_run(home, bytes.fromhex(status.run_id))
-    if past is None or status.phase in ("starting", "rendezvous"):
-        raise GossamerError("this node does not train yet", fix="try again when it does: gossamer status")
-    spec, run = past.spec, trio.run(StoredRun.open, home, past)
-    if spec.one_byte or spec.is_custom or run.is_finished:
-        raise GossamerError(
-            "the run has finished"
-            if run.is_finished
-            else "only a run of the built-in trainer with merges can change",
-            fix="stop the node, and train its result further: gossamer train continue more.toml",
-        )
-    if not status.is_steward and status.peer != spec.founder:
-        raise not_entitled(
-            status.stewards.peers if status.stewards else (), spec.founder or "", "change the plan"
-        )
-    return run
 
 
 def _check(spec: RunSpec, status: NodeStatus, request: ChangeRequest) -> None:

@@ -40,7 +40,7 @@ from gossamer.node.daemon.network.port_control import NatPmpRouter, PcpRouter
 from gossamer.node.daemon.network.port_mapping import PortMapping, worth_mapping
 from gossamer.node.daemon.node_start import NodeStart
 from gossamer.node.daemon.startup import Startup
-from gossamer.node.data_text import data_text, shared_text
+from gossamer.node.data_text import data_text, model_text, shared_text
 from gossamer.node.downloads.plan_follower import PlanFollower
 from gossamer.node.home.config import NodeConfig
 from gossamer.node.home.disk import LocalDisk
@@ -57,7 +57,6 @@ from gossamer.p2p.libp2p.relay.server import RelayConfig
 from gossamer.p2p.libp2p.relay_listening import parse_relay
 from gossamer.p2p.libp2p.transport import Libp2pTransport, open_libp2p
 from gossamer.p2p.transport import PeerId, PeerInfo
-from gossamer.training.spec.models import describe_model
 from gossamer.training.spec.run_spec import RunSpec, TooOld, canonical_bytes, check_startable, spec_from_bytes
 
 MEMBERS_ASKED_MAX = 16
@@ -289,7 +288,7 @@ def _start_lan_search(
 
 
 def _announce_run(spec: RunSpec) -> None:
-    model, data = describe_model(spec.model), data_text(spec)
+    model, data = model_text(spec), data_text(spec)
     rows = [("model", f"{model}, {spec.model.parameters:,} parameters"), ("data", data)]
     brief = rows[:1]
     if not spec.is_custom:

@@ -61,7 +61,10 @@ async def serve_rendezvous(context: DaemonContext) -> bool:
 
 class RendezvousHandlers(ContactHandlers):
     def handlers(self) -> dict[str, Handler]:
-        return dict.fromkeys(METHODS, self.decline) | super().handlers()
+        return dict.fromkeys(METHODS, self.decline) | super().handlers() | {"wait_saved": self.wait_saved}
+
+    async def wait_saved(self, _: Params) -> dict[str, bool]:
+        return {"has_steps": False}
 
     async def decline(self, _: Params) -> None:
         raise GossamerError(

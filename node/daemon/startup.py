@@ -23,13 +23,13 @@ from gossamer.node.daemon.control.socket import (
 )
 from gossamer.node.daemon.lobby import Lobby
 from gossamer.node.daemon.monitoring.activity import ACTIVITY
+from gossamer.node.data_text import model_text
 from gossamer.node.history.earlier_plans import EarlierPlans
 from gossamer.node.history.run_history import RunHistory
 from gossamer.node.params import Params
 from gossamer.node.status import EMPTY_STATUS, NodeStatus
 from gossamer.p2p.identity.swarm_key import SwarmKey, Ticket
 from gossamer.p2p.transport import PeerId, Transport
-from gossamer.training.spec.models import describe_model
 from gossamer.training.spec.run_spec import RunSpec, first_run_id
 
 
@@ -114,7 +114,7 @@ class Startup:
             run_id=self.run_id.hex(),
             first_run_id=self.first_run_id.hex(),
             run_name=self.run_name if spec is None else spec.name,
-            model="" if spec is None else describe_model(spec.model),
+            model="" if spec is None else model_text(spec),
             private=bool(self.swarm_key or self.ticket),
             phase="starting",
             doing=ACTIVITY.text or "loading the model",

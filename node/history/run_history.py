@@ -34,6 +34,7 @@ class KnownMember(msgspec.Struct):
     epsilon: float | None = None
     """The privacy budget that it has spent."""
     reading: OwnReading | None = None
+    has_left: bool = False
 
 
 class RunHistory(msgspec.Struct, dict=True):
@@ -125,7 +126,7 @@ class RunHistory(msgspec.Struct, dict=True):
                 name = peer.name or self.members.get(peer.peer, KnownMember()).name
                 epsilon = self._highest_epsilon(peer.peer, peer.epsilon)
                 self.members[peer.peer] = KnownMember(
-                    name, peer.tokens, peer.epochs, epsilon, peer.own_reading
+                    name, peer.tokens, peer.epochs, epsilon, peer.own_reading, peer.state == "left"
                 )
         if len(self.members) > MEMBERS_MAX:
             kept = {self.own_peer, *heapq.nlargest(MEMBERS_MAX - 1, self.members, self._weight_of)}
@@ -152,7 +153,13 @@ class RunHistory(msgspec.Struct, dict=True):
         present.update(included_members(record))
         if self.own_peer not in present or (len(present) > 1 and self.counter.split is None):
             return []
-        return sorted({*self.members, *self.counter.current.members} - present)
+        missing = {*self.members, *self.counter.current.members} - present
+        return sorted(peer for peer in missing if not self._has_left_nothing(peer))
+
+    def _has_left_nothing(self, peer: str) -> bool:
+        """Return whether ``peer`` has said that it leaves, and the merges hold all that it had trained by then."""
+        known = self.members.get(peer, KnownMember())
+        return known.has_left and (known.tokens or 0) <= self.counter.current.tokens.get(peer, 0)
 
     def label(self, peer: str) -> str:
         return member_label(peer, self.name_of(peer))

@@ -44,9 +44,9 @@ from gossamer.node.home.traffic_count import Allowance, DayTraffic
 from gossamer.node.peers.heartbeat_fields import is_allowed_in
 from gossamer.node.rules.following import later_plan, no_decisions
 from gossamer.node.runtime import ContactOptions
+from gossamer.p2p.circuits import split_circuit
 from gossamer.p2p.identity.advert import ABOUT_CHARS_MAX, ADDRESSES_MAX, Advert, AdvertClaim, sign_advert
 from gossamer.p2p.identity.keys import Signer
-from gossamer.p2p.libp2p.relay.client import split_circuit
 from gossamer.p2p.transport import PeerDown, PeerEvent, PeerId, PeerInfo, PeerUp, Transport
 from gossamer.training.spec.run_spec import RunSpec, canonical_bytes, first_run_id, run_id
 

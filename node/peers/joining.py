@@ -35,8 +35,8 @@ from gossamer.gossip.presence.messages import DOWNLOADING, LOADING
 from gossamer.gossip.presence.poller import ask_presence
 from gossamer.gossip.reputation import PeerReputation
 from gossamer.node.peers.contact import parse_bootstrap
+from gossamer.p2p.circuits import split_circuit
 from gossamer.p2p.identity.keys import Signer
-from gossamer.p2p.libp2p.relay.client import split_circuit
 from gossamer.p2p.transport import PeerId, PeerInfo, Transport
 
 LAN_WAIT_S = 15.0

@@ -20,19 +20,19 @@ def as_requested(home: Home, request: RunRequest, spec: RunSpec) -> RunSpec:
     """Return a planned spec with its founder, or with the rules and the stewards of a public run."""
     if request.public:
         return for_strangers(spec, (founder_of(home), *request.stewards))
-    return _with_founder(home, spec)
+    return with_founder(home, spec)
 
 
 def as_continued(home: Home, spec: RunSpec) -> RunSpec:
     """Whoever continues a run founds the new one. Its other stewards stay only if that is one of them."""
     spec = replace(spec, follows=UNSET)
     if not (is_for_strangers(spec) and spec.schedule.preset == "adaptive"):
-        return _with_founder(home, spec)
+        return with_founder(home, spec)
     founder = founder_of(home)
     return spec if founder in (spec.stewards or ()) else replace(spec, stewards=(founder,), founder=UNSET)
 
 
-def _with_founder(home: Home, spec: RunSpec) -> RunSpec:
+def with_founder(home: Home, spec: RunSpec) -> RunSpec:
     """A home that has lost its key can still plan a run. That run has no founder, so its plan cannot change."""
     has_key = home.remembered_run() is None or home.identity_file.exists()
-    return replace(spec, founder=founder_of(home) if has_key and not spec.one_byte else UNSET)
+    return replace(spec, founder=founder_of(home) if has_key else UNSET)

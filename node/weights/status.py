@@ -110,8 +110,8 @@ def list_problems(mode: WeightsMode, learning_problem: str, left_out_advice: str
 
 
 def _waiting_problem(mode: WeightsMode) -> str:
-    """A paused node has nothing to merge alone."""
-    text = mode.merges.waiting
+    """A paused node has nothing to merge alone, and no merge follows the final one."""
+    text = "" if mode.has_final_merge() else mode.merges.waiting
     return text.removesuffix(GO_ON_ALONE) if mode.node.pause.is_active else text
 
 

@@ -7,7 +7,7 @@ from functools import partial
 import trio
 
 from gossamer.common.errors import AddressError, GossamerError
-from gossamer.p2p.libp2p.relay.client import split_circuit
+from gossamer.p2p.circuits import split_circuit
 from gossamer.p2p.libp2p.relay_access import RelayAccess
 from gossamer.p2p.libp2p.security.foreign_keys import id_bytes
 from gossamer.p2p.libp2p.tcp.listening import host_and_port

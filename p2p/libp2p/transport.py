@@ -15,6 +15,7 @@ import trio
 from gossamer.common.background import open_service_nursery
 from gossamer.common.errors import GossamerError, PeerUnreachable, SwarmKeyMismatch
 from gossamer.common.limits import DEFAULT_LIMITS, Limits
+from gossamer.p2p.circuits import split_circuit
 from gossamer.p2p.connection_gater import ConnectionGater
 from gossamer.p2p.flow import FlowStream
 from gossamer.p2p.identity.keys import Identity
@@ -25,7 +26,7 @@ from gossamer.p2p.libp2p.inbound import InboundUpgrader, remote_endpoint
 from gossamer.p2p.libp2p.mux.negotiation import select_multiplexer
 from gossamer.p2p.libp2p.probe_dials import ProbeDialler
 from gossamer.p2p.libp2p.protocols.identify import Identify
-from gossamer.p2p.libp2p.relay.client import RelayClient, split_circuit
+from gossamer.p2p.libp2p.relay.client import RelayClient
 from gossamer.p2p.libp2p.relay.hole_punching import CircuitUpgrader, HolePuncher
 from gossamer.p2p.libp2p.relay.server import RelayConfig, RelayService
 from gossamer.p2p.libp2p.relay_access import RelayAccess, public_limits

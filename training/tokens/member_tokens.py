@@ -161,8 +161,12 @@ class TokenRequest:
             block_stripes=max(each.data.train.block_stripes for each in trained),
             left_out=lambda: ", ".join(each.left_out for each in trained if each.left_out),
         )
+        own, per_epoch = (
+            float(f"{n:.2g}") for n in (sum(each.tokens for each in ingredients), mixture.tokens)
+        )
         summary = [
-            f"a mixture of {len(sources)} sources: about {float(f'{mixture.tokens:.2g}'):,.0f} tokens to learn from",
+            f"a mixture of {len(sources)} sources: about {own:,.0f} tokens to learn from, and"
+            f" {per_epoch:,.0f} in an epoch at their shares",
             *(f"in {each.label}, {remark}" for each, shards in pairs for remark in shards.report.remarks()),
         ]
         return MemberTokens(

@@ -131,7 +131,7 @@ class BaseCallback:
 
 
 def _has_ranks() -> bool:
-    return dist.is_available() and dist.is_initialized()
+    return bool(dist.is_available() and dist.is_initialized())
 
 
 def _of_first_rank[T](value: T) -> T:

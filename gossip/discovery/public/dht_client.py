@@ -15,6 +15,7 @@ from gossamer.gossip.discovery.address_book import can_be_dialled
 from gossamer.gossip.discovery.dht.known_nodes import KnownNodes
 from gossamer.gossip.discovery.dht.lookup import DhtParameters, Lookup, run_lookup
 from gossamer.gossip.discovery.dht.routing_table import closest
+from gossamer.p2p.circuits import split_circuit
 from gossamer.p2p.identity.keys import is_peer_id
 from gossamer.p2p.libp2p.protocols.binary_addresses import PACKED_BYTES_MAX
 from gossamer.p2p.libp2p.protocols.kad_messages import (
@@ -23,7 +24,6 @@ from gossamer.p2p.libp2p.protocols.kad_messages import (
     point_of_key,
     point_of_peer,
 )
-from gossamer.p2p.libp2p.relay.client import split_circuit
 from gossamer.p2p.transport import PeerId, PeerInfo, Transport
 
 PUBLIC_DHT = DhtParameters(point=point_of_peer, replication=20, concurrency=10, queries_max=64)

@@ -26,10 +26,10 @@ from gossamer.gossip.discovery.public.bootstrap import IF_SILENT, known_public_n
 from gossamer.gossip.discovery.public.dht_client import PublicDhtClient, is_global_address
 from gossamer.gossip.disk import Disk
 from gossamer.gossip.stored_file import JSON, StoredFile
+from gossamer.p2p.circuits import circuit_address, split_circuit
 from gossamer.p2p.identity.keys import Identity
 from gossamer.p2p.libp2p.protocols.binary_addresses import PACKED_BYTES_MAX
 from gossamer.p2p.libp2p.protocols.kad_messages import content_key
-from gossamer.p2p.libp2p.relay.client import circuit_address, split_circuit
 from gossamer.p2p.libp2p.relay.messages import HOP_PROTOCOL
 from gossamer.p2p.libp2p.tcp.listening import host_and_port
 from gossamer.p2p.libp2p.tcp.metered import Meter

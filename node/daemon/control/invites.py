@@ -10,7 +10,7 @@ from gossamer.common.errors import AddressError
 from gossamer.gossip.address_ranges import SCOPES, Scope, scope_of, widest_scope
 from gossamer.gossip.discovery.address_book import can_be_dialled, check_address
 from gossamer.gossip.discovery.own_addresses import OwnAddresses
-from gossamer.p2p.libp2p.relay.client import split_circuit
+from gossamer.p2p.circuits import split_circuit
 from gossamer.p2p.libp2p.tcp.listening import host_and_port
 
 MEMBERS_FIRST = 2

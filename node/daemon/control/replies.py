@@ -19,12 +19,12 @@ from gossamer.node.daemon.control.invites import (
     parse_public_address,
 )
 from gossamer.node.daemon.control.socket import MakeAdvert, MakeInvite
+from gossamer.node.data_text import model_text
 from gossamer.node.peers.contact import Contact
 from gossamer.node.peers.stewards import notice_of, status_of
 from gossamer.node.status import EMPTY_STATUS, LimitStatus, NodeStatus, PeerStatus
 from gossamer.p2p.identity.invite import Invite
 from gossamer.p2p.identity.swarm_key import SwarmKey
-from gossamer.training.spec.models import describe_model
 from gossamer.training.spec.run_spec import RunSpec, canonical_bytes, run_id, spec_as_toml
 
 SPEED_MAX = 1e9
@@ -45,7 +45,7 @@ def describe_contact(contact: Contact, name: str) -> NodeStatus:
         mapped=[*contact.reachability.mapped],
         run_id=contact.run_id.hex(),
         run_name=contact.spec.name,
-        model=describe_model(contact.spec.model),
+        model=model_text(contact.spec),
         private=contact.swarm_key is not None,
         steps_total=0 if contact.spec.is_custom else contact.spec.train.steps,
         bytes_sent=traffic.bytes_sent,

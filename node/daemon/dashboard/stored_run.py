@@ -18,6 +18,7 @@ from gossamer.node.daemon.dashboard.scene import MonitoredNode
 from gossamer.node.daemon.dashboard.server import Actions, serve_dashboard
 from gossamer.node.daemon.dashboard.side_by_side import SideBySide
 from gossamer.node.daemon.monitoring.progress_log import export_command
+from gossamer.node.data_text import model_text
 from gossamer.node.downloads.files import FOLDER
 from gossamer.node.home.config import NodeConfig
 from gossamer.node.home.disk import LocalDisk
@@ -35,7 +36,7 @@ from gossamer.node.state.checkpoints import Checkpoints
 from gossamer.node.status import EMPTY_STATUS, NodeStatus
 from gossamer.training.models.tuning.learned_template import chats_after
 from gossamer.training.privacy.ledger import Ledger
-from gossamer.training.spec.models import HuggingFaceSpec, describe_model
+from gossamer.training.spec.models import HuggingFaceSpec
 from gossamer.training.spec.run_spec import first_run_id
 
 NODE_POLL_S = 1.0
@@ -106,7 +107,7 @@ async def read_stored_node(home: Home, run: PastRun) -> MonitoredNode:
         peer=history.own_peer,
         run_id=run.id.hex(),
         run_name=spec.name,
-        model=describe_model(spec.model),
+        model=model_text(spec),
         private=home.swarm_key_file(run.id).exists(),
         step=run.own_step,
         run_step=None if spec.is_custom else max(stored.step, history.progress),

@@ -28,22 +28,8 @@ from gossamer.p2p.libp2p.relay.messages import (
 from gossamer.p2p.libp2p.security.foreign_keys import id_bytes
 from gossamer.p2p.transport import PeerDown, PeerId, Transport
 
-CIRCUIT = "p2p-circuit"
 RENEW_AT_FRACTION = 0.5
 """A reservation is renewed after this fraction of its duration, which leaves time to find another relay."""
-
-
-def split_circuit(address: str) -> tuple[str, PeerId] | None:
-    """Split ``ADDRESS/p2p/RELAY/p2p-circuit`` into the relay's address and id. Return None for any other address."""
-    relay_address, _, rest = address.partition("/p2p/")
-    match rest.split("/"):
-        case [relay, last] if last == CIRCUIT:
-            return relay_address, PeerId(relay)
-    return None
-
-
-def circuit_address(relay_address: str, relay: PeerId) -> str:
-    return f"{relay_address}/p2p/{relay}/{CIRCUIT}"
 
 
 class RelayClient:

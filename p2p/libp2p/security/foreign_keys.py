@@ -12,7 +12,6 @@ from cryptography.hazmat.primitives.asymmetric import ec, padding, rsa
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PublicKey
 from cryptography.hazmat.primitives.serialization import load_der_public_key
 from google.protobuf.message import DecodeError
-from libp2p.crypto.pb.crypto_pb2 import KeyType, PublicKey
 
 from gossamer.p2p.transport import PeerId
 
@@ -50,6 +49,8 @@ def is_id(data: bytes) -> bool:
 
 def verify_signature(key: bytes, signature: bytes, data: bytes) -> bool:
     """Return whether ``signature`` over ``data`` is valid for an untrusted protobuf-encoded public key."""
+    from libp2p.crypto.pb.crypto_pb2 import PublicKey  # Commands that only read ids must not wait for libp2p.
+
     if len(key) > KEY_BYTES_MAX:
         return False
     try:
@@ -61,6 +62,8 @@ def verify_signature(key: bytes, signature: bytes, data: bytes) -> bool:
 
 
 def _verify(kind: int, key: bytes, signature: bytes, data: bytes) -> None:
+    from libp2p.crypto.pb.crypto_pb2 import KeyType
+
     if kind == KeyType.Ed25519:
         return Ed25519PublicKey.from_public_bytes(key).verify(signature, data)
     if kind == KeyType.Secp256k1:

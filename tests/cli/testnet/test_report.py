@@ -430,6 +430,17 @@ def test_free_ports_differ() -> None:
     assert len(set(free_ports(20))) == 20
 
 
+def test_controls_and_refusals_import_neither_torch_nor_libp2p(tmp_path: Path) -> None:
+    commands = [["testnet", *words, "--dir", "none"] for words in (["status"], ["kill", "1"], ["down"])]
+    program = (
+        f"import sys; from gossamer.cli.main import main; [main(each) for each in {commands}];"
+        "import gossamer.node.changes.permission, gossamer.node.runs.stored_run;"
+        "print({'torch', 'libp2p'} & set(sys.modules))"
+    )
+    shown = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, cwd=tmp_path)
+    assert shown.stdout == "set()\n"
+
+
 def test_help_imports_nothing_heavy() -> None:
     program = (
         "import sys; from gossamer.cli.main import main; main(['--help']);"

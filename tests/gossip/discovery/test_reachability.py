@@ -24,7 +24,7 @@ from gossamer.gossip.discovery.reachability import (
     unanswered,
 )
 from gossamer.netsim.world.network import open_sim_network
-from gossamer.p2p.libp2p.relay.client import circuit_address
+from gossamer.p2p.circuits import circuit_address
 from gossamer.p2p.streams.rpc import call
 from gossamer.p2p.transport import PeerInfo
 from tests.gossip.discovery.world import World, bootstrap_address, wait_for

@@ -18,8 +18,8 @@ from gossamer.node.home.creation import prepare_home
 from gossamer.node.home.disk import LocalDisk
 from gossamer.node.home.folder import SPEC_FILE, Home
 from gossamer.node.peers.block_list import BlockList
+from gossamer.p2p.circuits import circuit_address
 from gossamer.p2p.identity.keys import Identity
-from gossamer.p2p.libp2p.relay.client import circuit_address
 from gossamer.training.spec.run_spec import canonical_bytes, parse_run_spec, run_id
 
 

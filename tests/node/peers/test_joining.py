@@ -20,7 +20,7 @@ from gossamer.gossip.presence.poller import PresencePoller
 from gossamer.netsim.world.network import HOME_LINK, open_sim_network
 from gossamer.node.peers import joining
 from gossamer.node.peers.joining import SpecFetcher
-from gossamer.p2p.libp2p.relay.client import circuit_address
+from gossamer.p2p.circuits import circuit_address
 from gossamer.p2p.streams.rpc import serve_calls
 from gossamer.p2p.transport import PeerInfo
 from tests.gossip.world import IDENTITIES

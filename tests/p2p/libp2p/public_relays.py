@@ -10,11 +10,11 @@ from libp2p.identity.identify.pb.identify_pb2 import Identify
 from libp2p.peer.id import ID
 
 from gossamer.common.limits import Limits
+from gossamer.p2p.circuits import circuit_address
 from gossamer.p2p.flow import FlowStream
 from gossamer.p2p.libp2p.protocols.binary_addresses import pack_address
 from gossamer.p2p.libp2p.protocols.delimited import send
 from gossamer.p2p.libp2p.protocols.identify import IDENTIFY_PROTOCOL
-from gossamer.p2p.libp2p.relay.client import circuit_address
 from gossamer.p2p.libp2p.transport import Libp2pTransport
 from gossamer.p2p.transport import PeerId, PeerInfo
 from tests.p2p.libp2p.kad_nodes import KadNode

@@ -11,10 +11,10 @@ from gossamer.common.errors import (
     TransportError,
 )
 from gossamer.common.limits import Limits
+from gossamer.p2p.circuits import circuit_address
 from gossamer.p2p.identity.keys import Identity
 from gossamer.p2p.identity.swarm_key import SwarmKey
 from gossamer.p2p.libp2p.protocols.delimited import send
-from gossamer.p2p.libp2p.relay.client import circuit_address
 from gossamer.p2p.libp2p.relay.messages import HOP_PROTOCOL, HopMessage
 from gossamer.p2p.libp2p.security.admission import Admission
 from gossamer.p2p.libp2p.security.noise_handshake import NoiseHandshake, _Pattern

@@ -7,10 +7,10 @@ import pytest
 
 from gossamer.common.errors import NotAllowed, PeerUnreachable, ProtocolUnsupported, SwarmKeyMismatch
 from gossamer.common.limits import Limits
+from gossamer.p2p.circuits import circuit_address
 from gossamer.p2p.identity.keys import Identity
 from gossamer.p2p.identity.swarm_key import SwarmKey
 from gossamer.p2p.libp2p import relay_access
-from gossamer.p2p.libp2p.relay.client import circuit_address
 from gossamer.p2p.libp2p.relay.hole_punching import TRIES_MAX
 from gossamer.p2p.libp2p.transport import Libp2pTransport
 from gossamer.p2p.transport import PeerInfo

@@ -59,6 +59,9 @@ async def test_run_join_pause_kill_resume_finish_export_and_continue(tmp_path):
         with joiner.running(invite, *other_listen, "--forward-only", verb="join"):
             await until([founder, joiner], lambda statuses: all(each.step > 20 for each in statuses))
             paused = await command("pause", *at_joiner)
+            await command("notice", "see you tomorrow", *at_founder)
+            await until([founder, joiner], lambda statuses: statuses[1].notice)
+            assert "one-byte mode" in joiner.status.model
             await until([founder], lambda statuses: statuses[0].peers[0].phase == "paused")
             await command("pause", *at_founder)  # That leaves the cores to the restart.
         # The joiner was killed. It remembers its options and its pause.
@@ -86,6 +89,7 @@ async def test_run_join_pause_kill_resume_finish_export_and_continue(tmp_path):
             await command("stop", "--home", node.home.data_folder)
             assert await trio.to_thread.run_sync(node.process.wait, WAIT_S_MAX) == 0
 
+    await command("picture", "--out", tmp_path / "run.png", *at_founder)
     stopped = await command("export", "--out", tmp_path / "stopped", *at_founder)
     assert stopped["weights_hash"] == running["weights_hash"] == both[0].records.state
     assert (

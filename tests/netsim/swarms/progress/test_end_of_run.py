@@ -153,6 +153,18 @@ def test_half_of_the_members_can_finish_sooner():
     swarm_of(0.5, 0.5, 0.1).run(script)
 
 
+def test_member_that_has_left_with_everything_merged_is_not_missed():
+    async def script(world):
+        stays, leaves = await world.start_all()
+        await until(lambda: settled_tokens_of(leaves), 100)
+        await world.leave(1)
+        await finish(stays)
+        assert not record_of(stays).finished_without
+        assert not status_of(stays).problems
+
+    swarm_of(0.5, 0.5).run(script)
+
+
 def test_members_that_lose_each_other_finish_and_say_so():
     async def script(world):
         nodes = await world.start_all()

@@ -1,6 +1,6 @@
 """Public and relayed addresses for invites."""
 
-from gossamer.p2p.libp2p.relay.client import circuit_address
+from gossamer.p2p.circuits import circuit_address
 from tests.gossip.world import IDENTITIES
 from tests.node.daemon.network.fake_router import OUTSIDE
 

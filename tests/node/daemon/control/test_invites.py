@@ -18,8 +18,8 @@ from gossamer.node.daemon.control.invites import parse_public_address
 from gossamer.node.daemon.control.replies import make_invite
 from gossamer.node.daemon.control.socket import MakeInvite
 from gossamer.node.daemon.network.port_mapping import RETRY_S, PortMapping
+from gossamer.p2p.circuits import circuit_address
 from gossamer.p2p.identity.invite import Invite
-from gossamer.p2p.libp2p.relay.client import circuit_address
 from gossamer.p2p.transport import PeerInfo
 from tests.gossip.world import IDENTITIES
 from tests.node.daemon.control.addresses import CIRCUITS, PUBLIC, RSA_CIRCUIT

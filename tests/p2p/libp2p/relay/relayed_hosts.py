@@ -8,8 +8,8 @@ import trio
 
 from gossamer.common.background import open_service_nursery
 from gossamer.common.limits import Limits
+from gossamer.p2p.circuits import circuit_address
 from gossamer.p2p.identity.keys import Identity
-from gossamer.p2p.libp2p.relay.client import circuit_address
 from gossamer.p2p.libp2p.relay.server import RelayConfig
 from gossamer.p2p.libp2p.transport import Libp2pTransport, open_libp2p
 from gossamer.p2p.transport import PeerId, PeerInfo, ProtocolName

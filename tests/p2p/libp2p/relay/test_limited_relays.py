@@ -7,12 +7,12 @@ import pytest
 import trio
 
 from gossamer.common.errors import AddressError
+from gossamer.p2p.circuits import circuit_address
 from gossamer.p2p.flow import FlowStream
 from gossamer.p2p.libp2p import relay_listening
 from gossamer.p2p.libp2p.circuit_limits import CircuitBudget
 from gossamer.p2p.libp2p.mux.negotiation import select_multiplexer
 from gossamer.p2p.libp2p.protocols.delimited import send
-from gossamer.p2p.libp2p.relay.client import circuit_address
 from gossamer.p2p.libp2p.relay.messages import (
     HOP_PROTOCOL,
     STOP_PROTOCOL,

@@ -8,10 +8,10 @@ import pytest
 import trio
 
 from gossamer.common.errors import CallRefused, MalformedMessage, PeerUnreachable, StreamBroken
+from gossamer.p2p.circuits import circuit_address, split_circuit
 from gossamer.p2p.identity.keys import Identity
 from gossamer.p2p.identity.swarm_key import SwarmKey
 from gossamer.p2p.libp2p.protocols.delimited import send
-from gossamer.p2p.libp2p.relay.client import circuit_address, split_circuit
 from gossamer.p2p.libp2p.relay.messages import (
     HOP_PROTOCOL,
     STOP_PROTOCOL,
