@@ -44,5 +44,6 @@ def _members_by_tokens(history: RunHistory) -> list[MemberRow]:
     )
     total = sum(each.tokens for each in members)
     return [
-        MemberRow(history.label(e.peer), e.tokens, 0, e.tokens / total) for e in members[:MEMBERS_LISTED_MAX]
+        MemberRow(label=history.label(e.peer), tokens=e.tokens, merges=0, share=e.tokens / total)
+        for e in members[:MEMBERS_LISTED_MAX]
     ]
