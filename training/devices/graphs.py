@@ -78,8 +78,10 @@ class Graphs:
 
     def run(self, work: Callable[..., Tensor], *inputs: Any) -> Tensor:
         """Return ``work(*inputs)``. Inputs other than tensors select the graph. Raises NeedsHost."""
-        if not self.is_on or self.has_run_out or self._is_bypassed:
+        if not self.is_on or self.has_run_out:
             return work(*inputs)
+        if self._is_bypassed:
+            return rehearsed(lambda: work(*inputs), self.device, is_watched=False)
         leaves, tree = tree_flatten(inputs)
         shape = tree, *((each.shape, each.dtype) if isinstance(each, Tensor) else each for each in leaves)
         if shape not in self._known:
@@ -113,6 +115,7 @@ class Graphs:
         self.forget()
 
     def _run_first(self, shape: Hashable, work: Replay, leaves: list[Any]) -> Tensor:
+        gc.collect()  # A compilation leaves its pass in cycles, whose nodes would tie gradients to the usual stream.
         self.release()
         kind = tuple((each.dim(), each.dtype) if isinstance(each, Tensor) else each for each in leaves)
         result = rehearsed(work, self.device, is_watched=kind not in self._watched)
