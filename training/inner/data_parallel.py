@@ -105,7 +105,7 @@ class RankTrainer(Trainer):
 
     @property
     def _cards(self) -> int:
-        return dist.get_world_size()
+        return int(dist.get_world_size())
 
     def _own_share(self, batches: Sequence[Batch]) -> Sequence[Batch]:
         """A rank that runs out of memory repeats only this part, because it has not communicated yet."""

@@ -400,9 +400,10 @@ class Trainer:
             self._gradient.zero_()
             batches = [*self._own_share(step.batches), *step.replayed]  # The largest graph comes first.
             passes, step.losses = deque(self._objective.split(batches)), []
-            step.check = self.watch and self.watch.begin(
-                len(passes), self._tolerance, records_anew=self.graphs.records_anew
-            )
+            if self.watch:
+                step.check = self.watch.begin(
+                    len(passes), self._tolerance, records_anew=self.graphs.records_anew
+                )
         with self._runner.with_fixed_weights():
             while passes:
                 if step.check:
@@ -443,7 +444,7 @@ class Trainer:
     @property
     def card(self) -> CardReport | None:
         """None on a CPU."""
-        return self.watch and msgspec.structs.replace(self.watch.report, paths=self._runner.paths)
+        return msgspec.structs.replace(self.watch.report, paths=self._runner.paths) if self.watch else None
 
     def _finish_gradient(self, step: OpenStep) -> Tensor:
         return self._objective.finish(self._gradient, step)
