@@ -181,6 +181,8 @@ class FinishVotes(msgspec.Struct, frozen=True, kw_only=True):
     """The time until the end on which enough members agree."""
     by_steward: bool = False
     """True if a steward decides alone."""
+    asked_by: list[str] = []
+    """The members that have asked, without those that only follow the agreed end."""
 
 
 class MemberContribution(msgspec.Struct, frozen=True, kw_only=True):
@@ -808,6 +810,10 @@ class NodeStatus(msgspec.Struct, frozen=True, kw_only=True):
     @property
     def steward_labels(self) -> str:
         return self._labels(self.stewards.peers if self.stewards else ())
+
+    @property
+    def finish_askers(self) -> str:
+        return self._labels(self.finish.asked_by if self.finish else ())
 
     @property
     def notice_author(self) -> str:

@@ -12,6 +12,7 @@ from gossamer.common.formatting import (
     rough_duration,
 )
 from gossamer.common.system import shell
+from gossamer.common.visible_text import visible
 from gossamer.gossip.presence.names import member_label
 from gossamer.node.description.texts import (
     arrival_text,
@@ -239,7 +240,9 @@ def _steward_rows(status: NodeStatus) -> list[Row]:
     rows = _rows("state", [(label, one_line(text)) for label, text in lines if text])
     if notice := status.notice:
         author, age = one_line(status.notice_author), f" ({duration(notice.age_s)} ago)"
-        rows.append(Row("state", "notice", f"{author}: ", one_line(notice.text), age))
+        rows.append(Row("state", "notice", f"{author}: ", visible(notice.text), age))
+    if askers := status.finish_askers:
+        rows.append(Row("state", "finish", "asked for by ", one_line(askers)))
     return rows + [Row("state", "plan", "", one_line(each.text)) for each in status.changes[-CHANGES_SHOWN:]]
 
 

@@ -96,7 +96,8 @@ class FinishRequests:
 
     def __init__(self, node: Node[Mode]) -> None:
         self._node = node
-        self._asks_now = False
+        self._asks_now = self._was_agreed = False
+        self._asked_by: list[str] = []
         self._request = self._saved = StoredRequest()
 
     async def restore(self) -> None:
@@ -151,10 +152,15 @@ class FinishRequests:
             left_s[contact.local] = self._own_s()
         counted = sorted(each for peer, each in left_s.items() if each < math.inf or not self._abstains(peer))
         asked, needed = [each for each in counted if each < math.inf], max(1, (len(counted) + 1) // 2)
+        is_agreed = len(asked) >= needed
+        if not (is_agreed and self._was_agreed):  # From then on, the others ask too.
+            self._asked_by = sorted(peer for peer, each in left_s.items() if each < math.inf)
+        self._was_agreed = is_agreed
         return FinishVotes(
+            asked_by=self._asked_by,
             votes=sum(each <= self._own_s() + SAME_DEADLINE_S for each in asked),
             votes_needed=needed,
-            ends_in_s=asked[needed - 1] if len(asked) >= needed else None,
+            ends_in_s=asked[needed - 1] if is_agreed else None,
         )
 
     def _abstains(self, peer: PeerId) -> bool:

@@ -61,7 +61,7 @@ class SideBySide:
         if not 0 < len(question) <= QUESTION_CHARS_MAX:
             raise GossamerError(
                 f"a question must have 1 to {QUESTION_CHARS_MAX:,} characters",
-                fix="for a longer one, run: gossamer chat",
+                fix=f"for a longer one, run: {_command(raw)}",
             )
         request = Chat(
             messages=(Message(role="user", content=question),),
@@ -97,5 +97,10 @@ class SideBySide:
                 return AnswerPart(side, error=self._adapt_commands(error_text(error)))
             return AnswerPart(side, finish_reason=reply.finish_reason)
         return AnswerPart(
-            side, error=self._adapt_commands("the answer took too long; instead, run: gossamer chat")
+            side,
+            error=self._adapt_commands(f"the answer took too long; instead, run: {_command(request.raw)}"),
         )
+
+
+def _command(is_raw: bool) -> str:
+    return "gossamer sample --raw TEXT" if is_raw else "gossamer chat"

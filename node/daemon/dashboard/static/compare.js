@@ -9,8 +9,8 @@ const ENDINGS = { length: "Cut off at the length limit.", context: "Cut off: the
 const EMPTY = "The model wrote nothing.";
 const HINTS = {
   chat: "Type a question",
-  sample: "Type the beginning of a text",
-  "chat,sample": "Type a question, or the beginning of a text",
+  sample: "Begin a text",
+  "chat,sample": "Ask, or begin a text",
 };
 const EXAMPLE_WEIGHTS = { base: "the weights before training", tuned: "the weights that the result describes" };
 

@@ -5,6 +5,8 @@ import { count, element, loss, plural, shape } from "./text.js";
 
 const [LEFT, RIGHT, TOP, BOTTOM] = [58, 12, 12, 38];
 const LEGEND_ENTRIES_MAX = 16;
+/** The arrow keys move the cursor across a chart in this many presses. */
+const KEY_STOPS = 40;
 /** A curve gets a dot for each point if its points are on average this many pixels apart. */
 const POINT_PIXELS_MIN = 12;
 
@@ -21,8 +23,14 @@ class LossChart {
     this.curves = [];
     this.changes = [];
     this.pointer = null;
-    this.svg.addEventListener("pointermove", (event) => this.point(event.offsetX));
-    this.svg.addEventListener("pointerleave", () => this.point(null));
+    this.svg.tabIndex = 0;
+    this.legend.id = `${section.id}-legend`;
+    this.svg.setAttribute("aria-describedby", this.legend.id);
+    for (const name of ["pointerdown", "pointermove"]) this.svg.addEventListener(name, (event) => this.point(event.offsetX));
+    // A finger leaves as soon as it has tapped.
+    this.svg.addEventListener("pointerleave", (event) => event.pointerType === "touch" || this.point(null));
+    this.svg.addEventListener("blur", () => this.point(null));
+    this.svg.addEventListener("keydown", (event) => this.move({ ArrowLeft: -1, ArrowRight: 1 }[event.key]));
     new ResizeObserver(() => this.draw()).observe(this.svg);
   }
 
@@ -35,6 +43,12 @@ class LossChart {
     this.cursor.setAttribute("x1", place);
     this.cursor.setAttribute("x2", place);
     this.describe(step);
+  }
+
+  move(direction) {
+    if (!(direction && this.curves.length)) return;
+    const step = this.pointer === null ? this.last : this.stepAt(this.pointer);
+    this.point(this.x(step + direction * Math.ceil(this.last / KEY_STOPS)));
   }
 
   draw() {

@@ -27,6 +27,7 @@ const OBSTACLES = {
     `The node is not responding, and this is its last known state. To resume the run: ${run}\n` +
     `To see its result, or to find a node that now has another address: ${dashboard}`,
   refused: ({ dashboard }) => `The dashboard is open in too many browsers, or its address has changed. To open it: ${dashboard}`,
+  finished: ({ dashboard }) => `The run is finished, and its node has stopped. To try its model here: ${dashboard}`,
   locked: ({ dashboard }) => `The buttons and the chat need a new permission whenever the node starts. To give it: ${dashboard}`,
 };
 
@@ -114,4 +115,8 @@ function showAccess(lost, doing = "") {
 }
 
 addEventListener("token", () => document.body.classList.contains("stale") || showAccess(null));
-follow(show, showAccess);
+follow(show, (lost) => {
+  const hasEnded = lost === "gone" && latest.scene.is_finished;
+  showAccess(hasEnded ? "finished" : lost);
+  if (hasEnded) showHead(latest.scene);
+});

@@ -46,6 +46,7 @@ def test_run_ends_at_the_earliest_time_that_half_agree_to():
         for node in nodes:
             await node.mode.wait_finished()
         assert -8 < trio.current_time() - 70 < LATE_S
+        assert status_of(nodes[2]).finish.asked_by == sorted(each.peer for each in world.machines[:2])
 
     assert simulate(script, machines=3, spec=RUN, step_s=2) == []
 

@@ -47,7 +47,7 @@ def noticed(text, age_s=5.0, **changes):
 
 def test_a_notice_that_names_a_command_stays_text(chromium):
     text, spent = (
-        "Please run gossamer update before Friday",
+        "Please run gossamer update before  Friday",
         PrivacySpent(epsilon=1.0, epsilon_max=8.0, delta=1e-5, steps=3, is_exhausted=False),
     )
     subject = ScriptedSource([noticed(text, privacy=spent)])
@@ -97,6 +97,35 @@ def test_a_phone_shows_the_members_machines(chromium):
         shown = page.locator("#nodes").inner_text()
         assert all(each in shown for each in ("RTX 4090", "v0.8.0", "4,200", "CPU")), shown
         assert page.evaluate("document.documentElement.scrollWidth") <= 390
+
+
+def test_a_phone_keeps_numbers_apart_and_shows_past_values_to_a_finger_and_to_keys(chromium):
+    with (
+        running_dashboard(ScriptedSource([watched(step=12345)])) as url,
+        window(chromium, url, viewport={"width": 320, "height": 568}, has_touch=True) as page,
+    ):
+        steps, loss = (page.locator("#nodes td.number").nth(at) for at in (0, 1))
+        gap = "each => parseFloat(getComputedStyle(each).paddingLeft) + parseFloat(getComputedStyle(each).paddingRight)"
+        assert min(steps.evaluate(gap), loss.evaluate(gap)) >= 14
+        page.wait_for_selector("#loss .curve", state="attached")
+        page.tap("#loss svg")
+        assert (tapped := page.inner_text("#loss small")).startswith("at step")
+        page.press("#loss svg", "ArrowLeft")
+        assert page.inner_text("#loss small") not in (tapped, "of each member")
+        assert page.evaluate("document.documentElement.scrollWidth") <= 320
+
+
+def test_a_finished_run_says_who_asked_and_needs_no_resuming(chromium):
+    votes = FinishVotes(votes=1, votes_needed=1, asked_by=[B])
+    subject = ScriptedSource(
+        [watched(state="finished", peers=[member(B, name="Bo")], phase="finished", finish=votes)]
+    )
+    with running_dashboard(subject) as url:
+        (page := chromium.new_page()).goto(url)
+        assert page.inner_text(".row-finish dd") == "asked for by Bo (BBBBBBBB)"
+    page.wait_for_selector("#lost")
+    assert (page.inner_text("#phase"), "resume" in page.inner_text("#lost")) == ("finished", False)
+    page.close()
 
 
 def test_no_time_or_speed_is_shown_that_no_longer_holds(chromium):
