@@ -95,7 +95,8 @@ async def load_last_result(
     """
     answering.check_model_kind(spec := run.spec, must_chat)
     assert isinstance(spec.model, HuggingFaceSpec | GptSpec)
-    stored, chat_format, tuned = await StoredRun.open(home, run), None, None
+    tuned: TunedModel | None = None
+    stored, chat_format = await StoredRun.open(home, run), None
     dtype, is_rounded, judge = await compared_base(home, run, config, load_rounded)
     data = await read_trained_data(stored.disk)
     is_chat_run, folder = data.is_chat_run(spec), home.run_folder(run.id) / FOLDER

@@ -4,6 +4,7 @@ import contextlib
 import dataclasses
 import secrets
 from collections.abc import Callable, Sequence
+from datetime import UTC, datetime
 from functools import partial
 
 import trio
@@ -11,6 +12,8 @@ from msgspec.structs import replace
 
 from gossamer.common.background import in_thread, open_service_nursery
 from gossamer.common.errors import GossamerError
+from gossamer.gossip.stewards.messages import Notice
+from gossamer.gossip.stewards.stewardship import load_decisions
 from gossamer.node.curve.storage import read_curve
 from gossamer.node.daemon.control.socket import ControlError, SendPart, Streamed, ask
 from gossamer.node.daemon.dashboard.samples import chat_actions
@@ -29,11 +32,12 @@ from gossamer.node.model.last_result import stored_pretrained
 from gossamer.node.model.stored_weights import unmerged_steps
 from gossamer.node.result.examples import read_examples
 from gossamer.node.result.report import interim_result
+from gossamer.node.rules.following import no_decisions
 from gossamer.node.runs.past_runs import PastRun, has_base
 from gossamer.node.runs.stored_run import StoredRun
 from gossamer.node.runs.trained_data import read_trained_data
 from gossamer.node.state.checkpoints import Checkpoints
-from gossamer.node.status import EMPTY_STATUS, NodeStatus
+from gossamer.node.status import EMPTY_STATUS, NodeStatus, NoticeStatus
 from gossamer.training.models.tuning.learned_template import chats_after
 from gossamer.training.privacy.ledger import Ledger
 from gossamer.training.spec.models import HuggingFaceSpec
@@ -116,6 +120,7 @@ async def read_stored_node(home: Home, run: PastRun) -> MonitoredNode:
         curve=(await read_curve(stored.disk)).summary(),
         first_run_id=first_run_id(spec).hex(),
         stop_reason=stored.stop_reason,
+        notice=await _notice(stored),
         result=stored.result,
         interim=None if stored.result else interim_result(spec, stored.measurements, history),
     )
@@ -133,6 +138,14 @@ async def read_stored_node(home: Home, run: PastRun) -> MonitoredNode:
         examples=len(await read_examples(stored.disk)),
         is_stored=True,
     )
+
+
+async def _notice(stored: StoredRun) -> NoticeStatus | None:
+    notice = (await load_decisions(stored.disk, no_decisions(stored.spec))).latest(Notice)
+    if notice is None or not notice.choice.text:
+        return None
+    age_s = max(0.0, datetime.now(UTC).timestamp() - notice.decision.at_ms / 1000)
+    return NoticeStatus(notice.decision.steward, notice.choice.text, age_s)
 
 
 async def _chats(home: Home, run: PastRun) -> bool:
