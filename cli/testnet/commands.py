@@ -68,13 +68,15 @@ def up(
     with common.activity("preparing the run"):
         common.show_log(brief=True)
         from gossamer.cli.testnet.plan import LaunchPlan
-        from gossamer.cli.testnet.preparing import prepare_launch, prepare_program
+        from gossamer.cli.testnet.program_plan import prepare_program
 
         if prepared:
             plan = LaunchPlan.load(options.folder)
         elif program:
             plan = prepare_program(options, new_run, program)
         else:
+            from gossamer.cli.testnet.preparing import prepare_launch
+
             plan = prepare_launch(common, options, new_run)
     notice = "" if plan.fresh or plan.program else _finished_notice(plan.folder, plan.data)
     if options.detach:

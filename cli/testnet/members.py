@@ -14,13 +14,10 @@ from gossamer.common.private_file import create_private
 from gossamer.common.system.files import write_text
 from gossamer.node.home.config_file import load_config
 from gossamer.node.home.folder import Home
-from gossamer.node.planning.length import find_local_model
-from gossamer.node.planning.shared_machine import check_node_count, measure_devices, with_shares
 from gossamer.node.runs import subspace_files
 from gossamer.node.runs.pair_files import copy_pairs
 from gossamer.node.shared_data.origins import remember_origins
 from gossamer.p2p.identity.swarm_key import SwarmKey
-from gossamer.training.inner.workload import workload_of
 from gossamer.training.publish.receipt import Receipt
 from gossamer.training.spec.models import HuggingFaceSpec
 from gossamer.training.spec.run_spec import RunSpec, run_id, spec_as_toml
@@ -86,6 +83,11 @@ def _give_founders_key(plan: LaunchPlan, home: Home) -> None:
 
 def _assign_devices(nodes: list[NodeProcess], plan: LaunchPlan, spec: RunSpec) -> None:
     """Spread the nodes over the GPUs, and divide the memory. Raises FitError."""
+    # These load PyTorch, which the supervisor of programs does not need.
+    from gossamer.node.planning.length import find_local_model
+    from gossamer.node.planning.shared_machine import check_node_count, measure_devices, with_shares
+    from gossamer.training.inner.workload import workload_of
+
     configs = [load_config(node.home.config_file, {}, {"device": plan.device}).config for node in nodes]
     devices = measure_devices(configs)
     model = None if spec.probes_weights else find_local_model(spec, plan.base)

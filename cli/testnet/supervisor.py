@@ -33,7 +33,6 @@ from gossamer.node.daemon.process.signals import StopSignals
 from gossamer.node.model.chat_request import Sample
 from gossamer.node.model.export_request import Export
 from gossamer.node.result.comparison import compare
-from gossamer.training.inner.document_losses import DocumentLosses
 from gossamer.training.spec.models import HuggingFaceSpec
 from gossamer.training.spec.run_spec import RunSpec, run_id
 
@@ -250,6 +249,8 @@ class Supervisor:
 
     async def _with_baselines(self, report: FinalReport, swarms: dict[str, Any]) -> FinalReport:
         """Measure the weights that each baseline would export, and compare the swarm with their mean."""
+        from gossamer.training.inner.document_losses import DocumentLosses  # It loads PyTorch.
+
         answers = {
             node.name: await node.ask("evaluate", Evaluate(by_document=True))
             for node in self._alone

@@ -434,7 +434,7 @@ def test_controls_and_refusals_import_neither_torch_nor_libp2p(tmp_path: Path) -
     commands = [["testnet", *words, "--dir", "none"] for words in (["status"], ["kill", "1"], ["down"])]
     program = (
         f"import sys; from gossamer.cli.main import main; [main(each) for each in {commands}];"
-        "import gossamer.node.changes.permission, gossamer.node.runs.stored_run;"
+        "import gossamer.node.changes.permission, gossamer.node.runs.stored_run, gossamer.cli.testnet.supervisor;"
         "print({'torch', 'libp2p'} & set(sys.modules))"
     )
     shown = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, cwd=tmp_path)
