@@ -26,6 +26,8 @@ PLAIN_PASSES = (0, JUDGED_PASSES - 1)
 """These go without graphs, if a check has such passes at all. It takes two to confirm that a graph is always wrong."""
 PLAIN_INTERVAL_S = 3600.0
 REMEMBERED_CHECKS = 16
+SIZE_MIN = 0.5
+"""A faulty card does not spare a layer's large gradients, so the small ones need not risk a false alarm."""
 
 log = structlog.get_logger()
 
@@ -95,7 +97,7 @@ class CardWatch:
     def _is_decided(self, check: Check) -> bool:
         first, *others = check.sketches
         if check.passes == 2:
-            distances_L = first.distances(others[0])
+            distances_L = first.distances(others[0], SIZE_MIN)
             if is_sound := bool((distances_L <= self._limits(check)).all()):
                 self._noises.append(distances_L)
             return is_sound
@@ -145,7 +147,7 @@ class CardWatch:
 def _distances_from_usual(sketches: list[Sketch]) -> Tensor:
     """Return the distances (passes, layers) of all others from the most central one of the first few."""
     candidates = (
-        torch.stack([each.distances(other) for other in sketches if other is not each])
+        torch.stack([each.distances(other, SIZE_MIN) for other in sketches if other is not each])
         for each in sketches[:JUDGED_PASSES]
     )
     return min(candidates, key=lambda distances_NL: float(distances_NL.amax(1).median()))

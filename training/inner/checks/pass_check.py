@@ -31,6 +31,7 @@ SAMPLED_VALUES = 1 << 16
 TRACED_CUTS, CHECKED_CUTS = (0.5, 0.75), (0.15, 0.4)
 """Where the documents of a row begin, as fractions of its length."""
 ATTEMPTS = 2
+SIZE_MIN = 0.01
 SPEED_UP_MIN = 1.02
 TIMED_TURNS, TURN_S_MIN = 2, 0.75
 
@@ -80,8 +81,8 @@ class Trial:
                 self.trace()
                 wrong = []
                 for batch, (first, second), own in zip(checked, plain, noises, strict=True):
-                    own.append(first.distances(second))
-                    distances_L = self._sketch(batch).distances(first)
+                    own.append(first.distances(second, SIZE_MIN))
+                    distances_L = self._sketch(batch).distances(first, SIZE_MIN)
                     wrong += distances_L[distances_L > limits_for(floor, own)].tolist()
                 if not wrong:
                     return None

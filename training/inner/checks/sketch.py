@@ -16,8 +16,8 @@ WIDTH = 251
 NOISE_SLACK = 3.0
 """Sound passes may differ by this multiple of what others did. Atomic sums have no fixed order, and 8 bits magnify
 that from layer to layer: in SmolLM2-135M, from nothing in the last to 15% in the first."""
-DISTANCE_MAX = 0.9
-"""A missing gradient has the distance 1."""
+DISTANCE_MAX = 0.7
+"""A layer without a gradient is further than this from its right one."""
 
 
 class Sketch(NamedTuple):
@@ -38,11 +38,19 @@ class Sketch(NamedTuple):
                 rows[key] = _sums(each.grad) + rows[key] if key in rows else _sums(each.grad)
         return cls(torch.stack([*rows.values()]).cpu().double(), torch.tensor([layer for layer, _ in rows]))
 
-    def distances(self, other: Self) -> Tensor:
-        """Return the relative difference (L,) in each layer. All tensors of a layer count alike."""
-        sizes_P = torch.maximum(self.sums_PW.norm(dim=1), other.sums_PW.norm(dim=1)).clamp(min=1e-30)
+    def distances(self, other: Self, size_min: float) -> Tensor:
+        """Return the relative difference (L,) in each layer.
+
+        Its tensors count alike, but as at least ``size_min`` of their mean size. A far smaller gradient may be nothing
+        but rounding errors, as that of the queries is where attention saturates.
+        """
+        sizes_P = torch.maximum(self.sums_PW.norm(dim=1), other.sums_PW.norm(dim=1))
+        sizes_P = sizes_P.maximum(size_min * self._means(sizes_P)[self.layers_P]).clamp(min=1e-30)
         errors_P = ((self.sums_PW - other.sums_PW).norm(dim=1) / sizes_P).nan_to_num(nan=1.0)
-        return (self.layers_P.bincount(errors_P.square()) / self.layers_P.bincount()).sqrt()
+        return self._means(errors_P.square()).sqrt()
+
+    def _means(self, values_P: Tensor) -> Tensor:
+        return self.layers_P.bincount(values_P) / self.layers_P.bincount()
 
 
 def limits_for(floor: float, noises_L: Sequence[Tensor]) -> Tensor:
