@@ -28,7 +28,7 @@ class CardReport(msgspec.Struct, frozen=True, kw_only=True):
     unconfirmed: int = 0
     """The checks in which one pass differed, and no other did."""
     noise: float = 0.0
-    """The largest relative difference between recent sound repeats, in any layer."""
+    """The largest relative difference between sound repeats, in any layer."""
     time_share: float = 0.0
     given_up: list[StepPath] = []
     """The paths on which this machine has computed wrong gradients, also before this start."""

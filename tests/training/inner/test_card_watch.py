@@ -157,6 +157,7 @@ def test_graphs_that_are_recorded_anew_meet_a_plain_pass_hourly(run, monkeypatch
 @pytest.mark.timeout(1800)
 def test_atomic_sums_in_8_bits_raise_no_alarm(run, monkeypatch, checks):
     spec = replace(run.spec, train=replace(run.spec.train, steps=checks + 1, accumulate=1))
+    torch.manual_seed(1)
     atomic_sums.add_noise(monkeypatch)
     trainer = watched(Run(spec, run.base, run.data), monkeypatch, base_dtype="int8")
     trainer.run_slice(checks)

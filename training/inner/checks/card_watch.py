@@ -6,7 +6,6 @@ passes usually are, and only a second pass beyond that confirms a fault.
 
 import math
 import time
-from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass, field
 
@@ -25,7 +24,6 @@ JUDGED_PASSES, PASSES_MAX = 5, 50
 PLAIN_PASSES = (0, JUDGED_PASSES - 1)
 """These go without graphs, if a check has such passes at all. It takes two to confirm that a graph is always wrong."""
 PLAIN_INTERVAL_S = 3600.0
-REMEMBERED_CHECKS = 16
 SIZE_MIN = 0.5
 """A faulty card does not spare a layer's large gradients, so the small ones need not risk a false alarm."""
 
@@ -72,7 +70,8 @@ class CardWatch:
         self._plain_due_s = self._began_s + PLAIN_INTERVAL_S
         self._spent_s = 0.0
         self._unchecked = 0
-        self._noises: deque[Tensor] = deque(maxlen=REMEMBERED_CHECKS)
+        self._noise_L = torch.zeros((), dtype=torch.float64)
+        """The most by which sound repeats have differed. One other rounding can change much, but seldom does."""
 
     def begin(self, passes: int, floor: Callable[[], float], *, records_anew: bool) -> Check | None:
         """Call this before each step, which has so many ``passes``. Return a check if one is due."""
@@ -98,14 +97,14 @@ class CardWatch:
         first, *others = check.sketches
         if check.passes == 2:
             distances_L = first.distances(others[0], SIZE_MIN)
-            if is_sound := bool((distances_L <= self._limits(check)).all()):
-                self._noises.append(distances_L)
+            if is_sound := bool((distances_L <= limits_for(check.floor, self._noise_L)).all()):
+                self._noise_L = self._noise_L.maximum(distances_L)
             return is_sound
         if len(check.sketches) < JUDGED_PASSES:
             return False
         distances_NL = _distances_from_usual(check.sketches)
-        noise_L = distances_NL.median(0).values
-        is_wrong_N = (distances_NL > self._limits(check, noise_L)).any(1)
+        noise_L = self._noise_L.maximum(distances_NL.median(0).values)
+        is_wrong_N = (distances_NL > limits_for(check.floor, noise_L)).any(1)
         check.wrong = check.earlier_wrong + int(is_wrong_N.sum())
         if check.wrong > 1:
             raise WrongGradients(
@@ -118,13 +117,8 @@ class CardWatch:
                 ],
             )
         if not check.wrong:
-            self._noises.append(noise_L)
+            self._noise_L = noise_L
         return not check.wrong
-
-    def _limits(self, check: Check, *noises_L: Tensor) -> Tensor:
-        """A fault that was taken for noise must not hide later ones, so the earlier checks count by their median."""
-        earlier = [torch.stack([*self._noises]).median(0).values] if self._noises else []
-        return limits_for(check.floor, [*earlier, *noises_L])
 
     def _finish(self, check: Check) -> None:
         now_s, report = self.clock(), self.report
@@ -137,7 +131,7 @@ class CardWatch:
             checks=report.checks + 1,
             against_plain=report.against_plain + check.has_plain_passes,
             unconfirmed=report.unconfirmed + check.wrong,
-            noise=max((float(each.max()) for each in self._noises), default=0.0),
+            noise=float(self._noise_L.max()),
             time_share=self._spent_s / max(now_s - self._began_s, math.ulp(0)),
         )
         if check.wrong:

@@ -83,7 +83,7 @@ class Trial:
                 for batch, (first, second), own in zip(checked, plain, noises, strict=True):
                     own.append(first.distances(second, SIZE_MIN))
                     distances_L = self._sketch(batch).distances(first, SIZE_MIN)
-                    wrong += distances_L[distances_L > limits_for(floor, own)].tolist()
+                    wrong += distances_L[distances_L > limits_for(floor, torch.stack(own).amax(0))].tolist()
                 if not wrong:
                     return None
         return f"its gradients differ by up to {max(wrong):.1%} in a layer"

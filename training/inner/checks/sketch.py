@@ -5,7 +5,6 @@ Shape suffixes: P tensors, W sums, L layers.
 """
 
 import re
-from collections.abc import Sequence
 from typing import NamedTuple, Self
 
 import torch
@@ -53,9 +52,8 @@ class Sketch(NamedTuple):
         return self.layers_P.bincount(values_P) / self.layers_P.bincount()
 
 
-def limits_for(floor: float, noises_L: Sequence[Tensor]) -> Tensor:
+def limits_for(floor: float, noise_L: Tensor) -> Tensor:
     """Return how far sound passes may differ in each layer, given the distances of the card's own repeats."""
-    noise_L = torch.stack([*noises_L]).amax(0) if noises_L else torch.zeros(())
     return (NOISE_SLACK * noise_L).clamp(floor, DISTANCE_MAX)
 
 
