@@ -30,6 +30,7 @@ from gossamer.cli.inputs.new_run_options import (
 from gossamer.cli.inputs.run_ids import StoredRun, find_run
 from gossamer.cli.inputs.settings import PlanningFlags
 from gossamer.cli.inputs.weights import WEIGHTS_HELP, WeightsChoice, weights_kind
+from gossamer.common.imports import large_imports
 from gossamer.common.system import shell
 from gossamer.node.planning.data_files import configured_data
 from gossamer.node.planning.request import RunRequest
@@ -158,21 +159,9 @@ def continue_last(
     """
     import trio
 
-    from gossamer.cli.views import plan as view
     from gossamer.node.curve.choice import choice_text
     from gossamer.node.home.folder import CONTINUED_FOLDER
-    from gossamer.node.model.continuation import continue_run
-    from gossamer.node.planning.continued_run import (
-        check_continuable,
-        plan_continued_run,
-        plan_remaining_run,
-        remembered_data,
-    )
-    from gossamer.node.planning.founder import as_continued
-    from gossamer.node.planning.history import with_stated
-    from gossamer.node.planning.successor import store_successor
-    from gossamer.node.runs.continuations import note_continuation
-    from gossamer.node.runs.lineage import training_through
+    from gossamer.node.runs.continuations import continuable_run, note_continuation
     from gossamer.node.runs.past_runs import last_stored_run
     from gossamer.node.runs.run_options import load_run_config, member_options, read_options
     from gossamer.node.runs.stored_run import StoredRun
@@ -181,13 +170,27 @@ def continue_last(
     home, data = common.home, single_data(paths)
     if run is None:
         home.last_run()
-    past = last_stored_run(home) if run is None else find_run(home, run)
-    if past is not None and data is None and not share_data:
+    past = continuable_run(home, last_stored_run(home) if run is None else find_run(home, run), run)
+    with large_imports():
+        from gossamer.cli.views import plan as view
+        from gossamer.node.model.continuation import continue_run
+        from gossamer.node.planning.continued_run import (
+            check_continuable,
+            plan_continued_run,
+            plan_remaining_run,
+            remembered_data,
+        )
+        from gossamer.node.planning.founder import as_continued
+        from gossamer.node.planning.history import with_stated
+        from gossamer.node.planning.successor import store_successor
+        from gossamer.node.runs.lineage import training_through
+
+    if data is None and not share_data:
         data, earlier_columns = remembered_data(home, past)
         flags = replace(flags, columns=flags.columns or earlier_columns)
     # A higher total needs this member's consent, and the spec's alone does not give it.
     consent = ["--epsilon", f"{epsilon:g}"] if epsilon else []
-    if past is not None and past.spec.privacy:
+    if past.spec.privacy:
         epsilon = epsilon or past.spec.privacy.epsilon
     request = RunRequest(
         data=data,
@@ -198,7 +201,7 @@ def continue_last(
         epsilon=epsilon,
         home=home,
     )
-    past = check_continuable(home, past, request, run)
+    check_continuable(home, past, request)
     if past.spec.one_byte and learning_rate is not None:
         raise typer.BadParameter(
             "one-byte mode has no learning rate: change step_size under [one_byte] in the new file instead"

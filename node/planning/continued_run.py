@@ -35,7 +35,7 @@ from gossamer.node.planning.teaching.facts import teaching_facts
 from gossamer.node.planning.teaching.token_counts import COUNTED_EXCERPTS, TokenCounts
 from gossamer.node.planning.text_checks import text_warnings
 from gossamer.node.runs.lineage import continued_rate, with_earlier, with_rate_in_force
-from gossamer.node.runs.past_runs import PastRun, has_model
+from gossamer.node.runs.past_runs import PastRun
 from gossamer.node.runs.run_options import load_run_config
 from gossamer.node.runs.stored_run import StoredRun
 from gossamer.node.shared_data.pinning_pairs import trained_documents, with_pairs_checked_in
@@ -49,23 +49,13 @@ from gossamer.training.spec.card import CardSpec
 from gossamer.training.spec.earlier import EarlierSpec
 from gossamer.training.spec.models import HuggingFaceSpec
 from gossamer.training.spec.pretraining import is_pretraining
-from gossamer.training.spec.run_spec import RunSpec, needs_program
+from gossamer.training.spec.run_spec import RunSpec
 from gossamer.training.spec.sections import JsonlDataSpec, StdlibDataSpec, TextDataSpec, with_learning_rate
 from gossamer.training.tokens.run_rules import may_shard, with_run_rules
 
 
-def check_continuable(home: Home, past: PastRun | None, request: RunRequest, named: str | None) -> PastRun:
-    """Return ``past``, or raise GossamerError. ``named`` is what the user called it."""
-    if past is not None and past.spec.is_custom:
-        raise needs_program(
-            past.spec, "has no end to continue from", fix="start your program again: it resumes the run"
-        )
-    if past is None or not has_model(home, past):
-        raise GossamerError(
-            "there is no run to continue",
-            why=f"{'the last run' if named is None else f'the run {named[:16]}'} in this home has no checkpoint",
-            fix=["train first: gossamer run", "or name the home of a node that has trained: --home PATH"],
-        )
+def check_continuable(home: Home, past: PastRun, request: RunRequest) -> None:
+    """Raise GossamerError if ``request`` does not suit the run."""
     if request.epsilon and not past.spec.privacy:
         raise UsageError(
             f"--epsilon cannot protect the records that {past.spec.name} has learned without it. To tune its result"
@@ -83,7 +73,6 @@ def check_continuable(home: Home, past: PastRun | None, request: RunRequest, nam
         )
     if request.usage.context and not isinstance(past.spec.model, HuggingFaceSpec):
         raise UsageError("--context cannot change for a built-in model, whose weights depend on it")
-    return past
 
 
 def remembered_data(home: Home, past: PastRun) -> tuple[Path | None, Columns | None]:
