@@ -39,7 +39,7 @@ METRICS = {
     "core_apart_s": "longest time in which the core had different heads or weights after the faults",
     "finished_share": "share of running nodes that have the final merge",
     "votes_earned": "newcomers that earned a vote with their contributions",
-    "plans": "runs that the machines were in, if the plan changes",
+    "plans": "plans that the run has had, if it has changed",
     "forks": "branches that arose",
     "combinations": "merges that combined two branches",
     "steps_marked": "steps before the liveness phase that left a mark in the weights",

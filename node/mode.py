@@ -4,7 +4,7 @@ A mode decides how members share what they learn: ``node.weights.mode`` merges w
 ``node.one_byte.mode`` broadcasts probes. The node and the daemon use a mode only through this interface.
 """
 
-from collections.abc import Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from typing import Protocol
 
 import trio
@@ -14,7 +14,6 @@ from gossamer.common.errors import GossamerError
 from gossamer.gossip.membership.members import Member
 from gossamer.gossip.membership.messages import Heartbeat
 from gossamer.gossip.merge.history.chain import MergeChain
-from gossamer.gossip.merge.rules.record import MergeRound
 from gossamer.node.curve.choice import chosen_best
 from gossamer.node.curve.history import BestMerge
 from gossamer.node.model.weights import Provenance, Weights, WeightsKind
@@ -30,6 +29,19 @@ from gossamer.node.trainer.launcher import Launcher
 from gossamer.node.trainer.program import Programs
 from gossamer.p2p.transport import PeerId
 from gossamer.training.layout import ParameterLayout
+from gossamer.training.spec.run_spec import RunSpec
+
+
+class Plans(Protocol):
+    prepare: Callable[[RunSpec], Awaitable[None]]
+    """Obtains what a plan needs, while no trainer runs. It may raise GossamerError or OSError, and is then repeated."""
+
+    @property
+    def is_entered(self) -> bool:
+        """True if the next trainer has the plan in force."""
+
+    def undo(self, plan: str, points: int) -> None:
+        """Decide to return to the last merge of the plan with this hash. The new one has ``points``."""
 
 
 class Mode(Protocol):
@@ -54,6 +66,9 @@ class Mode(Protocol):
 
     async def supervise(self, launcher: Launcher) -> None:
         """Replace the built-in trainer whenever it dies or a pause ends. Returns at once in a mode without one."""
+
+    def plans(self) -> Plans | None:
+        """Return what follows changes of plan, or None if the run can have none."""
 
     def programs(self) -> Programs | None:
         """Return the receiver of users' programs, or None if the run does not use them."""
@@ -117,9 +132,6 @@ class Mode(Protocol):
 
     def train_alone(self) -> bool:
         """Stop waiting for other members of a public run, and return whether this node was waiting."""
-
-    async def hold_merges(self) -> tuple[MergeRound, Tensor]:
-        """As a steward, stop the merges for a change of plan. Return the round after the last one, and its weights."""
 
     async def vote_rollback(self, height: int | None) -> None:
         """Vote to return to the merge at ``height``, or withdraw the vote."""

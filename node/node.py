@@ -39,8 +39,7 @@ from gossamer.node.peers.contact import Contact, Membership
 from gossamer.node.progress.loss_monitor import LossMonitor
 from gossamer.node.progress.pause import Pause
 from gossamer.node.progress.step_speed import SpeedSmoother
-from gossamer.node.rules.following import later_plan
-from gossamer.node.rules.plans import tries_higher_rate
+from gossamer.node.rules.following import later_run
 from gossamer.node.runtime import NodeOptions, Runtime
 from gossamer.node.state.checkpoints import Checkpoints
 from gossamer.node.state.persistent_state import NodeState
@@ -109,7 +108,6 @@ class Node[M: Mode]:
         )
         self.runtime = runtime
         self.options = options
-        self.spec = spec
         self._learner = learner
         self._pace = pace
         self._stopping = trio.Event()
@@ -120,12 +118,14 @@ class Node[M: Mode]:
         """True if another process or run continues from this node's checkpoint."""
         self.is_held = False
         self.lacks_seat = False
+        self.awaits_undo = False
+        """True while the gradients are not finite under a plan that a steward can undo."""
         self.get_device_kind: Callable[[], str] = str
         self.changed = ChangeNotifier()
         """Notified whenever training may be able to continue, or the run may have finished."""
         self.pause = Pause(runtime, options, self.changed)
         self.checkpoints = Checkpoints(disk)
-        trained = learner.size.values if isinstance(learner, TrainerHandle) else 0
+        self._trained = trained = learner.size.values if isinstance(learner, TrainerHandle) else 0
         self.write_budget = WriteBudget(options.disk_bytes_per_day_max, trained)
         self.traffic_budget = TrafficBudget.of(spec, trained)
         self.block_list = BlockList(disk, contact.reputation)
@@ -145,8 +145,7 @@ class Node[M: Mode]:
         self.phase = Phase.STARTING
         """Set by the mode while the node runs."""
         self.losses = LossMonitor(spec)
-        if tries_higher_rate(spec):
-            contact.reputation.excuses_values = lambda: self.losses.risen_steps > 0
+        contact.reputation.excuses_values = self._has_diverged_by_plan
         self.tokens_per_s = 0.0
         self.steps_per_s = 0.0
         self.timed_tokens, self.timed_s = 0, 0.0
@@ -156,6 +155,20 @@ class Node[M: Mode]:
         self._speeds = SwarmSpeeds(spec.train.steps)
         self._smoother = SpeedSmoother()
         self.mode: Final = build_mode(self)
+
+    @property
+    def spec(self) -> RunSpec:
+        """The plan in force."""
+        return self.contact.spec
+
+    def use_plan(self) -> None:
+        """Start the figures afresh that depend on the plan."""
+        self.traffic_budget = TrafficBudget.of(self.spec, self._trained)
+        self.losses = LossMonitor(self.spec)
+        self._speeds = SwarmSpeeds(self.spec.train.steps)
+
+    def _has_diverged_by_plan(self) -> bool:
+        return bool(self.spec.plan and self.spec.plan.tries_rate and self.losses.risen_steps)
 
     @property
     def step(self) -> int:
@@ -246,9 +259,9 @@ class Node[M: Mode]:
             nursery.start_soon(self._announce_address_changes)
             nursery.start_soon(self.fetcher.partial_downloads.run_expiry)
             self.mode.start(nursery)
-            self.contact.follow_plan(self)
+            self.contact.follow_run(self)
             await self._stopping.wait()
-            self.is_handing_over |= bool(later_plan(self.spec, self.contact.stewardship.saved))
+            self.is_handing_over |= bool(later_run(self.spec, self.contact.stewardship.saved))
             self.phase = Phase.STOPPING
             await self.mode.withdraw()
             self._withdrawn = True

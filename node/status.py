@@ -166,7 +166,7 @@ class PauseStatus(msgspec.Struct, frozen=True, kw_only=True):
     """None if the pause lasts until ``gossamer resume``."""
     failure: str = ""
     """Why the last attempt to resume failed; empty if it did not."""
-    cause: Literal["request", "hours", "no-train"] = "request"
+    cause: Literal["request", "hours", "no-train", "plan"] = "request"
     yields_to: YieldsTo | None = None
     """Set if the node has requested the pause itself. It then ends by itself too."""
     reason: str = ""
@@ -523,8 +523,12 @@ def stewards_text(peers: Sequence[str], names: Mapping[str, str]) -> str:
     )
 
 
-def nothing_to_change_from() -> GossamerError:
-    return GossamerError("the run has no merge yet to go on from", fix="ask for one: gossamer merge now")
+def cannot_undo() -> GossamerError:
+    return GossamerError(
+        "this home lacks the plan or the weights from before that change",
+        why="its node was away or no steward at the time, or the change is too long ago",
+        fix="ask the steward who made the change; there: gossamer train change --undo",
+    )
 
 
 def cannot_roll_back() -> GossamerError:
@@ -660,7 +664,7 @@ class NodeStatus(msgspec.Struct, frozen=True, kw_only=True):
     """External addresses that the router reports as forwarded to this node."""
     run_id: str
     first_run_id: str = ""
-    """The id in invites. It differs from ``run_id`` after a change of plan."""
+    """The id in invites. It differs from ``run_id`` if version 0.8 or 0.9 has changed the plan."""
     run_name: str
     model: str = ""
     """The base model's name, or the kind of a built-in model; empty until the run spec is known."""
@@ -707,7 +711,7 @@ class NodeStatus(msgspec.Struct, frozen=True, kw_only=True):
     step: int
     """May exceed ``steps_total``: a member that is done keeps training while it waits for slower ones."""
     earlier_steps: int = 0
-    """This member's steps before the last change of plan, which ``step`` does not count."""
+    """This member's steps before such a change, which ``step`` does not count."""
     steps_total: int
     """0 if the run has no fixed length, because the members' own programs train it."""
     run_step: int | None = None
@@ -791,7 +795,7 @@ class NodeStatus(msgspec.Struct, frozen=True, kw_only=True):
     """After a change of plan, the share of the work that was done by then."""
     changes: list[PlanChange] = []
     change_marks: list[int] = []
-    """The places of the changes in this node's curves."""
+    """The step of each change."""
     is_changing: bool = False
     """True while the node leaves a plan for the next."""
     refusals: dict[str, int]
@@ -854,11 +858,6 @@ class NodeStatus(msgspec.Struct, frozen=True, kw_only=True):
     def is_all_paused(self) -> bool:
         """True if neither this node nor any other member trains, because of pauses."""
         return self.pause is not None and all(peer.phase for peer in self.peers if peer.state == "alive")
-
-    @property
-    def chart_step(self) -> int:
-        """This member's place in the curves, which go on across changes of plan."""
-        return self.step + (self.change_marks[-1] if self.change_marks else 0)
 
     @property
     def is_custom(self) -> bool:
@@ -933,6 +932,8 @@ def pause_text(pause: PauseStatus) -> str:
         return "finishing the step and writing a checkpoint"
     if pause.stage == "resuming":
         return "loading the model"
+    if pause.cause == "plan":
+        return "following a change of plan"
     if pause.cause == "no-train":
         return "this node keeps and serves the merges, and never trains"
     if pause.cause == "hours" and pause.resumes_in_s is not None:
@@ -947,6 +948,8 @@ def pause_text(pause: PauseStatus) -> str:
 
 def pause_advice(pause: PauseStatus) -> str:
     """Return how to end the pause."""
+    if pause.cause == "plan":
+        return "it goes on by itself once it has the plan's text"
     if not pause.yields_to:
         return "to continue now: gossamer resume"
     setting = "pause_on_battery" if pause.yields_to == "battery" else "pause_for_gpu"

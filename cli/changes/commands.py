@@ -130,7 +130,7 @@ def change(
             )
             if plan.added:
                 OwnData(home, config, plan.after).refuse_protected_records()
-        if not (rows := plan_rows(plan, status)):
+        if not (rows := plan_rows(plan)):
             raise UsageError(
                 "nothing would change: name what should, such as --data PATH or --learning-rate RATE"
             )
@@ -140,8 +140,15 @@ def change(
             f"Change the plan for all members{', despite the warning' * bool(plan.warnings)}?"
         ):
             raise GossamerError("the plan was not changed", fix="to change it without a question, add --yes")
-    decided = Change(run=run, spec=canonical_bytes(plan.after), done=plan.done, undo=undo)
-    with common.activity("waiting for the merge in progress"):
+    decided = Change(
+        run=run,
+        plan=plan.changes,
+        rate=learning_rate,
+        spec=canonical_bytes(plan.after),
+        done=plan.done,
+        undo=undo,
+    )
+    with common.activity("following the new plan"):
         result = common.request("change", decided, result_type=dict[str, Any], timeout_s=CHANGE_TIMEOUT_S)
     rows = [
         (

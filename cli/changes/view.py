@@ -5,14 +5,13 @@ from typing import TYPE_CHECKING
 from gossamer.common.formatting import rough_duration
 from gossamer.node.data_text import share_text
 from gossamer.node.description.texts import one_line
-from gossamer.node.rules.plans import Rows, change_rows, reads_alike
-from gossamer.node.status import NodeStatus
+from gossamer.node.rules.plans import Rows, change_rows, reads_alike, steps_before
 
 if TYPE_CHECKING:
     from gossamer.node.changes.planning import ChangedPlan
 
 
-def plan_rows(plan: ChangedPlan, status: NodeStatus) -> Rows:
+def plan_rows(plan: ChangedPlan) -> Rows:
     """Return no rows if nothing would change."""
     from gossamer.node.planning.length import two_digits
 
@@ -28,21 +27,19 @@ def plan_rows(plan: ChangedPlan, status: NodeStatus) -> Rows:
     warnings = [row for each in plan.warnings for row in (("warning", each.what), ("fix", each.fix))]
     return [
         *rows,
-        *_cost_rows(plan, status.changes[-1].step if status.changes else 0),
+        *_cost_rows(plan),
         *plan.notes,
         *warnings,
     ]
 
 
-def _cost_rows(plan: ChangedPlan, steps_before: int) -> Rows:
-    step = steps_before + plan.done
-    rows = [
-        ("keeps", f"the weights of step {step:,}, the members' later steps, their credit and the invites")
-    ]
-    if change := plan.undone:
+def _cost_rows(plan: ChangedPlan) -> Rows:
+    rows = [("keeps", "the weights, the members' steps, their credit and the invites")]
+    if plan.undone:
+        step = steps_before(plan.before) + plan.undone.step
         rows = [
-            ("undoes", f"the change at step {change.step:,}"),
-            ("loses", f"all training since step {change.step:,}, to whose weights the run returns"),
+            ("undoes", f"the change at step {step:,}"),
+            ("loses", f"all training since step {step:,}, to whose weights the run returns"),
         ]
     if plan.step_s:
         before, after = (rough_duration(plan.step_s * each.train.steps) for each in (plan.before, plan.after))

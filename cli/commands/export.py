@@ -24,6 +24,7 @@ from gossamer.common.formatting import format_bytes
 from gossamer.common.system import shell
 from gossamer.common.system.files import allocated_bytes
 from gossamer.node.description.texts import better_merge_text, unmerged_text
+from gossamer.node.rules.plans import rank_of
 from gossamer.node.status import CurvePoint
 
 if TYPE_CHECKING:
@@ -312,7 +313,7 @@ def _export_stored(common: CommandContext, request: Export, run: PastRun, reason
     text = f"{reason}: exporting {run.spec.name} from disk"
     if run.own_step and not run.spec.is_custom:
         text += f", where this node reached step {min(run.own_step, total):,} of {total:,}"
-        text += " since the last change of plan" * bool(run.spec.follows)
+        text += " since the last change of plan" * bool(rank_of(run.spec))
     common.err().print(text, soft_wrap=True)
     with home.translate_errors():
         plain_completions = data_settings(home.config_file).plain_completions

@@ -88,16 +88,14 @@ def run(
 
 
 def _following(common: CommandContext, request: StartRequest, node: Callable[[], None]) -> None:
-    """Call ``node``, and after each change of plan run a node in the successor."""
+    """Call ``node``, and start again whenever a start meets a later plan."""
     while True:
         try:
             return node()
         except PlanChanged as changed:
             left = changed.run
-        successor = follow(
-            common, left, request.config(common.home).name, is_rendezvous=request.is_rendezvous
-        )
-        if successor.shared_data:  # The successor has its own copy of the records.
+        successor = follow(common, left)
+        if successor.shared_data and run_id(successor) != left:  # It has its own copy of the records.
             request = replace(request, settings={**request.settings, "data_path": None, "columns": None})
         node = partial(_run, common, request, Resume(run_id(successor)), None)
 

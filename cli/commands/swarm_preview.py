@@ -83,8 +83,8 @@ def confirm_joining(common: CommandContext, config: NodeConfig, swarm: FoundSwar
 
 def _present_plan(visit: Visit) -> RunSpec:
     """An invite names the first plan, and only a steward's signature leads to another. Raises SpecError."""
-    from gossamer.gossip.stewards.stewardship import applying_to
-    from gossamer.node.rules.following import later_plan, no_decisions, successor_in
+    from gossamer.gossip.stewards.stewardship import with_message
+    from gossamer.node.rules.following import decided_plan, later_run, no_decisions, successor_in
     from gossamer.p2p.identity.keys import Identity
     from gossamer.training.spec.run_spec import spec_from_bytes
 
@@ -92,8 +92,10 @@ def _present_plan(visit: Visit) -> RunSpec:
     known = no_decisions(spec := spec_from_bytes(visit.spec))
     for message in visit.decisions:
         with contextlib.suppress(GossamerError):
-            known = known.verified(applying_to(known, message), Identity.generate())
-    return successor_in(plan, spec) if (plan := later_plan(spec, known)) else spec
+            known = with_message(known, message, Identity.generate())
+    if plan := later_run(spec, known):
+        return successor_in(plan, spec)
+    return decided_plan(spec, known) or spec
 
 
 def _visit(

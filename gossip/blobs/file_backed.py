@@ -33,6 +33,9 @@ class FileBackedBlobs:
     def add(self, manifest: Manifest, path: str, start: int) -> None:
         self._ranges[ref_of(manifest)] = _FileRange(manifest, path, start)
 
+    def forget_files(self, prefix: str) -> None:
+        self._ranges = {ref: each for ref, each in self._ranges.items() if not each.path.startswith(prefix)}
+
     def rename_file(self, path: str, to: str) -> None:
         self._ranges = {
             ref: replace(location, path=to) if location.path == path else location

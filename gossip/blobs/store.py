@@ -117,6 +117,10 @@ class BlobStore:
         """Serve a blob from offset ``start`` of a file, outside quota and eviction. It is missing once it changes."""
         self._file_backed.add(manifest, path, start)
 
+    def forget_files(self, prefix: str) -> None:
+        """Stop serving from the files whose paths begin with ``prefix``."""
+        self._file_backed.forget_files(prefix)
+
     def rename_file(self, path: str, to: str) -> None:
         self._file_backed.rename_file(path, to)
 

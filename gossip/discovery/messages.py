@@ -7,7 +7,7 @@ from msgspec import UNSET, Meta, UnsetType
 from gossamer.gossip.messages import Address, Count, GossipMessage, Hash, Label, PeerText, Signature
 from gossamer.p2p.transport import ProtocolName
 
-PROTOCOL_VERSION = 3
+PROTOCOL_VERSION = 4
 """The number of the rules by which members merge. Neighbors must have the same."""
 OTHER_PLAN = "other-plan"
 """Refuses the hello of a peer in another run with the same first run. The two then exchange their decisions."""
@@ -34,7 +34,7 @@ class Hello(GossipMessage, frozen=True, kw_only=True):
     agent: Label
     addresses: Annotated[list[Address], Meta(max_length=8)]
     first: Hash | UnsetType = UNSET
-    """After a change of plan, the id of the first run."""
+    """After a ``ChangePlan``, the id of the first run."""
 
 
 class WantSpec(GossipMessage, frozen=True):

@@ -158,6 +158,8 @@ class BranchHead(GossipMessage, frozen=True, kw_only=True):
     results: Annotated[list[BlobRef], Meta(max_length=_PARTITIONS_MAX)]
     work: Annotated[list[MemberWork], Meta(max_length=WORK_MEMBERS_MAX)]
     repairs: Repairs | UnsetType = UNSET
+    points: Count | UnsetType = UNSET
+    """The last merge point, if the record has a ``UsePlan``."""
 
 
 Kept = Literal["both", "own", "other"]
@@ -207,7 +209,7 @@ class MergeRecord(GossipMessage, frozen=True, kw_only=True, dict=True):
     dispersion: Dispersion | UnsetType = UNSET
     """The median of what the owners found. It sets the outer momentum of the next merge."""
     decisions: DecisionList | UnsetType = UNSET
-    """In a run with stewards, their decisions in force, oldest first. Absent while there are none."""
+    """The stewards' or the founder's decisions in force, oldest first. Absent while there are none."""
 
 
 class Acknowledgement(GossipMessage, frozen=True):

@@ -16,7 +16,6 @@ from gossamer.common.cbor import encode
 from gossamer.common.errors import GossamerError
 from gossamer.gossip.stewards.messages import (
     APPOINTMENTS_MAX,
-    Announcement,
     Appoint,
     BlockPeers,
     CancelRollBack,
@@ -26,8 +25,10 @@ from gossamer.gossip.stewards.messages import (
     DecisionClaim,
     EndRun,
     LimitPace,
+    OfFounder,
     OfOneRun,
     RollBack,
+    UsePlan,
 )
 from gossamer.p2p.identity.keys import Signer
 from gossamer.p2p.transport import PeerId
@@ -52,9 +53,11 @@ class Decisions:
     entries: tuple[Decision, ...] = ()
     """Oldest first."""
     first: bytes = b""
-    """After a change of plan, the id of the first run."""
+    """After a ``ChangePlan``, the id of the first run."""
     founder: str = ""
     """Only in a run without stewards."""
+    plan_bytes: bytes = b""
+    """The spec that ``plan`` names, once it is known. Records carry only the decision."""
 
     @cached_property
     def stewards(self) -> tuple[PeerId, ...]:
@@ -77,8 +80,12 @@ class Decisions:
         return self.latest(RollBack)
 
     @property
+    def plan(self) -> UsePlan | None:
+        return plan_among(self.entries)
+
+    @property
     def lasting(self) -> tuple[Decision, ...]:
-        """The entries that also hold after a change of plan."""
+        """The entries that also hold after a ``ChangePlan``."""
         return tuple(each for each in self.entries if not isinstance(each.choice, OfOneRun))
 
     def latest[C: Choice](self, kind: type[C]) -> InForce[C] | None:
@@ -94,18 +101,25 @@ class Decisions:
         latest: dict[type, Decision] = {}
         for decision in sorted({*self.entries, *decisions}, key=_order):
             choice = decision.choice
-            is_founders = decision.steward == self.founder and isinstance(choice, Announcement)
+            is_founders = decision.steward == self.founder and isinstance(choice, OfFounder)
             if decision.steward not in stewards and not is_founders:
                 continue
-            if isinstance(choice, ChangePlan):
-                latest[ChangePlan] = max(decision, latest.get(ChangePlan, decision), key=_plan_order)
+            if isinstance(choice, ChangePlan | UsePlan):
+                latest[type(choice)] = max(decision, latest.get(type(choice), decision), key=_plan_order)
             elif not isinstance(choice, Appoint):
                 latest[RollBack if isinstance(choice, CancelRollBack) else type(choice)] = decision
             elif choice.peer not in stewards and len(appointments) < APPOINTMENTS_MAX:
                 stewards.add(choice.peer)
                 appointments.append(decision)
         entries = tuple(sorted([*appointments, *latest.values()], key=_order))
-        return self if entries == self.entries else replace(self, entries=entries)
+        if entries == self.entries:
+            return self
+        return replace(self, entries=entries, plan_bytes=self.plan_bytes * (plan_among(entries) == self.plan))
+
+    def with_plan(self, data: bytes) -> Decisions:
+        """Return the set that knows ``data``, if that is the spec which the plan in force names."""
+        is_wanted = data and self.plan and not self.plan_bytes and blake3(data).digest() == self.plan.plan
+        return replace(self, plan_bytes=data) if is_wanted else self
 
     def verified(self, decisions: Iterable[Decision], signer: Signer) -> Decisions:
         """Like ``including``, for decisions from a peer. Raises ForgedDecision."""
@@ -145,5 +159,10 @@ def _order(decision: Decision) -> tuple[int, bytes]:
 
 
 def _plan_order(decision: Decision) -> tuple[int, bytes]:
-    assert isinstance(decision.choice, ChangePlan)
-    return decision.choice.rank, blake3(decision.choice.spec).digest()
+    choice = decision.choice
+    assert isinstance(choice, ChangePlan | UsePlan)
+    return choice.rank, choice.plan if isinstance(choice, UsePlan) else blake3(choice.spec).digest()
+
+
+def plan_among(decisions: Iterable[Decision]) -> UsePlan | None:
+    return next((each.choice for each in decisions if isinstance(each.choice, UsePlan)), None)

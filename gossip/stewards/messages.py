@@ -10,7 +10,6 @@ from gossamer.p2p.transport import ProtocolName
 DECISIONS_PROTOCOL = ProtocolName("/gossamer/decisions/1")
 APPOINTMENTS_MAX = 16
 NOTICE_CHARS_MAX = 280
-HOLD_S = 600.0
 
 
 # --- stewards' decisions --------------------------------------------------------------------------------------
@@ -59,8 +58,22 @@ class LimitPace(GossipMessage, frozen=True):
     points_per_day: Count
 
 
+class UsePlan(GossipMessage, frozen=True, kw_only=True):
+    """Gives the rest of the run another plan. Of several, the one with the highest rank holds."""
+
+    rank: Count
+    plan: Hash
+    """The hash of the plan's canonical spec."""
+    step: Count
+    point: Count
+    """The step and the merge point at which the plan begins."""
+    steps: Annotated[int, Meta(ge=1, le=2**53)]
+    points: Annotated[int, Meta(ge=1, le=2**53)]
+    """Those at which it ends."""
+
+
 class ChangePlan(GossipMessage, frozen=True):
-    """Names the run in which this one goes on. Of several, the one with the highest rank and spec hash holds."""
+    """From versions 0.8 and 0.9: names the run in which this one goes on. The highest rank and spec hash holds."""
 
     rank: Count
     spec: Annotated[bytes, Meta(max_length=64 << 10)]
@@ -68,7 +81,7 @@ class ChangePlan(GossipMessage, frozen=True):
 
 
 class HoldMerges(GossipMessage, frozen=True):
-    """Precedes a change of plan. No scheduled merge begins for ``HOLD_S``, so that all have the same last one."""
+    """From versions 0.8 and 0.9, whose stored decisions may have it. It has no effect."""
 
 
 class Notice(GossipMessage, frozen=True):
@@ -77,13 +90,13 @@ class Notice(GossipMessage, frozen=True):
     text: Annotated[str, Meta(max_length=NOTICE_CHARS_MAX)]
 
 
-Choice = (
-    Appoint | BlockPeers | EndRun | RollBack | CancelRollBack | LimitPace | HoldMerges | ChangePlan | Notice
-)
-OfOneRun = RollBack | CancelRollBack | LimitPace | HoldMerges
-"""These concern merges, so they end with a change of plan. The others are signed for the first run, and last."""
+OfOneRun = RollBack | CancelRollBack | LimitPace | UsePlan | HoldMerges
+"""These concern merges, so they end with a ``ChangePlan``. The others are signed for the first run, and last."""
+Choice = Appoint | BlockPeers | EndRun | ChangePlan | Notice | OfOneRun
 Announcement = HoldMerges | ChangePlan | Notice
-"""No record holds these. The founder of a run without stewards may sign them too."""
+"""No record holds these."""
+OfFounder = Announcement | UsePlan | RollBack | CancelRollBack
+"""The founder of a run without stewards may sign these."""
 
 
 class Decision(GossipMessage, frozen=True):
@@ -108,7 +121,7 @@ class DecisionClaim(GossipMessage, frozen=True):
     choice: Choice
 
 
-DecisionList = Annotated[tuple[Decision, ...], Meta(max_length=APPOINTMENTS_MAX + 7)]
+DecisionList = Annotated[tuple[Decision, ...], Meta(max_length=APPOINTMENTS_MAX + 8)]
 """The appointments, and one decision of each other kind."""
 
 
@@ -118,3 +131,5 @@ class KnownDecisions(GossipMessage, frozen=True, kw_only=True):
     decisions: DecisionList
     run: Hash | UnsetType = UNSET
     """The sender's run, unless that is the first. It may be earlier or later than the receiver's."""
+    plan: Annotated[bytes, Meta(max_length=64 << 10)] | UnsetType = UNSET
+    """The canonical spec that the ``UsePlan`` names, if the sender has it."""

@@ -6,7 +6,7 @@ what the other side knows, so a steward need not stay online.
 
 import contextlib
 import math
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable
 from dataclasses import replace
 
 import trio
@@ -20,14 +20,13 @@ from gossamer.gossip.notifier import ChangeNotifier
 from gossamer.gossip.stewards.decisions import Decisions, ForgedDecision
 from gossamer.gossip.stewards.messages import (
     DECISIONS_PROTOCOL,
-    HOLD_S,
     Choice,
     Decision,
-    HoldMerges,
     KnownDecisions,
     LimitPace,
 )
 from gossamer.gossip.stored_file import SEALED_CBOR, StoredFile
+from gossamer.p2p.identity.keys import Signer
 from gossamer.p2p.transport import PeerId
 
 FILE = StoredFile("decisions", KnownDecisions, SEALED_CBOR)
@@ -40,17 +39,19 @@ DAY_S = 86_400
 async def load_decisions(disk: Disk, none: Decisions) -> Decisions:
     """Return the stored decisions of the run for which ``none`` is the empty set."""
     stored = await FILE.load(disk, warning="the stored decisions of the stewards are damaged")
-    return none.including(stored.decisions if stored else ())
+    return none.including(stored.decisions).with_plan(stored.plan or b"") if stored else none
 
 
 def message_of(known: Decisions) -> KnownDecisions:
-    return KnownDecisions(decisions=known.entries, run=known.run if known.first else UNSET)
+    run = known.run if known.first else UNSET
+    return KnownDecisions(decisions=known.entries, run=run, plan=known.plan_bytes or UNSET)
 
 
-def applying_to(known: Decisions, message: KnownDecisions) -> Sequence[Decision]:
-    """Return those decisions of a peer that concern the run of ``known``. Their signatures are not checked yet."""
-    is_same_run = (message.run or known.first or known.run) == known.run
-    return message.decisions if is_same_run else replace(known, entries=message.decisions).lasting
+def with_message(known: Decisions, message: KnownDecisions, signer: Signer) -> Decisions:
+    """Add those decisions of a peer that concern the run of ``known``. Raises ForgedDecision."""
+    if (message.run or known.first or known.run) != known.run:
+        return known.verified(replace(known, entries=message.decisions).lasting, signer)
+    return known.verified(message.decisions, signer).with_plan(message.plan or b"")
 
 
 class Stewardship:
@@ -69,12 +70,18 @@ class Stewardship:
         self._nursery: trio.Nursery | None = None
         self._learned = ChangeNotifier()
         self.on_saved: Callable[[], None] = lambda: None
+        self.on_plan: Callable[[], None] = lambda: None
+        """Called as soon as another plan, or its spec, is known. It must not block."""
         self.on_change: Callable[[Decisions], None] = lambda before: None
         """Puts changed decisions into effect. It must not block."""
 
     @property
     def has_stewards(self) -> bool:
         return bool(self.known.named)
+
+    @property
+    def has_deciders(self) -> bool:
+        return self.has_stewards or bool(self.known.founder)
 
     @property
     def is_steward(self) -> bool:
@@ -99,10 +106,10 @@ class Stewardship:
 
     # --- deciding and learning --------------------------------------------------------------------------------
 
-    def decide(self, choice: Choice) -> None:
-        """Sign a decision. This node must be entitled to it."""
+    def decide(self, choice: Choice, plan: bytes = b"") -> None:
+        """Sign a decision. This node must be entitled to it. ``plan`` is the spec that a ``UsePlan`` names."""
         assert self.may_announce
-        self._adopt(self.known.deciding(choice, self._swarm.signer, self._wall_time_s()))
+        self._adopt(self.known.deciding(choice, self._swarm.signer, self._wall_time_s()).with_plan(plan))
 
     def learn(self, decisions: Iterable[Decision]) -> None:
         """Add decisions from any source. Raises ForgedDecision."""
@@ -110,10 +117,12 @@ class Stewardship:
 
     def _adopt(self, known: Decisions) -> None:
         if known is not self.known:
-            now_s = trio.current_time()
+            now_s, before = trio.current_time(), self.known
             self.known = known
             self._learned_s = {each: self._learned_s.get(each, now_s) for each in known.entries}
             self._learned.notify()
+            if (known.plan, known.plan_bytes) != (before.plan, before.plan_bytes):
+                self.on_plan()
 
     # --- the decisions that depend on the time ----------------------------------------------------------------
 
@@ -127,11 +136,6 @@ class Stewardship:
         if (end := self.known.end) is None:
             return math.inf
         return max(0.0, (end.choice.in_ms or 0) / 1000 - self.age_s(end.decision))
-
-    @property
-    def holds_merges(self) -> bool:
-        hold = self.known.latest(HoldMerges)
-        return hold is not None and self.age_s(hold.decision) < HOLD_S
 
     def point_max(self, points: int, ahead_s: float = 0.0) -> float:
         """Return the highest merge point that the run may have reached in ``ahead_s``. ``points`` is the last one."""
@@ -148,12 +152,12 @@ class Stewardship:
     # --- storing and spreading --------------------------------------------------------------------------------
 
     async def load(self) -> None:
-        if self.has_stewards or self.known.founder:
+        if self.has_deciders:
             self._adopt(await load_decisions(self._disk, self.known))
             self.saved = self.known
 
     async def run(self) -> None:
-        if not (self.has_stewards or self.known.founder):
+        if not self.has_deciders:
             return
         self._swarm.serve(DECISIONS_PROTOCOL, KnownDecisions, self._answer)
         async with trio.open_nursery() as self._nursery:
@@ -173,7 +177,7 @@ class Stewardship:
             self.on_change(before)
         async with self._saving:
             if (known := self.known) is not self.saved:
-                await FILE.write(self._disk, KnownDecisions(decisions=known.entries))
+                await FILE.write(self._disk, message_of(known))
                 self.saved = known
                 self.on_saved()
 
@@ -216,6 +220,6 @@ class Stewardship:
 
     def _learn_from(self, peer: PeerId, message: KnownDecisions) -> None:
         try:
-            self.learn(applying_to(self.known, message))
+            self._adopt(with_message(self.known, message, self._swarm.signer))
         except ForgedDecision as error:
             self._swarm.report(peer, "signature", error.what)

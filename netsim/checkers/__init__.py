@@ -3,7 +3,6 @@
 from gossamer.netsim.checkers.base import Checker, MachineView, ReportFailure, WorldView
 from gossamer.netsim.checkers.bounds import Bounded, Leaks, task_census
 from gossamer.netsim.checkers.branches import Combinations, ForkChoice
-from gossamer.netsim.checkers.by_run import ByRun
 from gossamer.netsim.checkers.conservation import Conservation
 from gossamer.netsim.checkers.contributions import ContributionLog
 from gossamer.netsim.checkers.departures import Departures
@@ -12,8 +11,8 @@ from gossamer.netsim.checkers.equal_bits import EqualBits
 from gossamer.netsim.checkers.exact_average import ExactAverage
 from gossamer.netsim.checkers.lost_work import LostWork
 from gossamer.netsim.checkers.marks import Marks
-from gossamer.netsim.checkers.moves import Moves
 from gossamer.netsim.checkers.order import Agreement, Monotonic
+from gossamer.netsim.checkers.plans import Plans
 from gossamer.netsim.checkers.rebase import Rebase
 from gossamer.netsim.checkers.record_graph import RecordGraph
 from gossamer.netsim.checkers.reputation import HonestNotBanned
@@ -24,23 +23,7 @@ from gossamer.netsim.checkers.updates import ExactUpdates
 from gossamer.netsim.checkers.weights import Finite, Hashes
 from gossamer.netsim.world.marks import MarkRegistry
 
-__all__ = ["Checker", "MachineView", "ReportFailure", "WorldView", "build", "build_by_run", "task_census"]
-
-
-def build_by_run(
-    world: WorldView, report: ReportFailure, marks: MarkRegistry | None = None, healing_s_max: float = 0.0
-) -> list[Checker]:
-    """Like ``build``, for a world whose plan may change."""
-    conservations: list[Conservation] = []
-
-    def of_plan(plan: WorldView) -> list[Checker]:
-        checkers = build(plan, report, None, healing_s_max)
-        if marks:
-            conservations.append(Conservation(plan, report, marks.in_run(plan.spec)))
-        return [*checkers, *conservations[-1:]]
-
-    whole = [Marks(world, report, marks, conservations)] if marks else []
-    return [ByRun(world, report, of_plan), Moves(world, report), *whole]
+__all__ = ["Checker", "MachineView", "ReportFailure", "WorldView", "build", "task_census"]
 
 
 def build(
@@ -70,10 +53,11 @@ def build(
         FinalAgreement(world, report, healing_s_max),
         SharedHead(world, report, healing_s_max),
         Resumption(world, report),
+        Plans(world, report),
         *(_step_checkers(world, report, marks) if marks else []),
     ]
 
 
 def _step_checkers(world: WorldView, report: ReportFailure, marks: MarkRegistry) -> list[Checker]:
     conservation = Conservation(world, report, marks)
-    return [conservation, Marks(world, report, marks, [conservation])]
+    return [conservation, Marks(world, report, marks, conservation)]

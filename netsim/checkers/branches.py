@@ -12,7 +12,7 @@ from gossamer.gossip.merge.messages import (
     CommittedRecord,
     MergeRecord,
 )
-from gossamer.gossip.merge.rules.record import record_hash
+from gossamer.gossip.merge.rules.record import MergeRound, record_hash
 from gossamer.netsim.checkers.base import BaseChecker, MachineView, ReportFailure, WorldView, short_hash
 from gossamer.netsim.checkers.contributions import Values, partitions_of, split_partitions
 from gossamer.netsim.checkers.record_graph import RecordGraph, claimed_tokens
@@ -128,7 +128,9 @@ class Combinations(BaseChecker):
         """A minority that has ended early, or a branch that is dropped, does not end the run."""
         if self.world.spec.distrusts_branches and combination.kept == "both" and other.point >= own.point:
             return own.point
-        points = len(Schedule.of(self.world.spec).merge_points)
+        if (points := MergeRound.after(own).points) != MergeRound.after(other).points:
+            return own.point
+        points = points or len(Schedule.of(self.world.spec).merge_points)
         going, ended = sorted((own, other), key=lambda record: record.point)
         if not going.point < points <= ended.point:
             return ended.point

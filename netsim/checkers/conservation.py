@@ -16,7 +16,7 @@ from gossamer.gossip.merge.rules.record import genesis_hash
 from gossamer.netsim.checkers.base import BaseChecker, MachineView, ReportFailure, WorldView
 from gossamer.netsim.checkers.contributions import Values
 from gossamer.netsim.checkers.merged_steps import Input, MergedSteps
-from gossamer.netsim.world.marks import MARK, UNUSED, MarkRegistry, Steps
+from gossamer.netsim.world.marks import MARK, MarkRegistry, Steps
 from gossamer.netsim.world.trainer import trainer_of
 from gossamer.node.weights.merging.host import Adoption
 from gossamer.node.weights.merging.values import PendingContribution
@@ -255,10 +255,7 @@ class Conservation(BaseChecker):
         latest = self.merged.latest(member.base, (machine.identity.peer, partition))
         unmerged = (steps if latest is None else steps & ~latest.steps)[marks]
         errors = np.array(self._possible_errors(member, node, partition, latest))
-        is_own = (self._registry.authors[marks] != UNUSED) | (
-            not self.world.spec.follows
-        )  # Not an earlier plan's.
-        surpluses = (progress - unmerged - errors) * is_own
+        surpluses = progress - unmerged - errors
         best = np.abs(surpluses).sum(axis=1).argmin()
         error, surplus = errors[best], surpluses[best]
         is_lost, is_repeated = surplus < -ROUNDING, surplus > ROUNDING

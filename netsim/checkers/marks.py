@@ -2,7 +2,7 @@
 
 import math
 from collections import defaultdict
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 
 import numpy as np
 import trio
@@ -10,15 +10,15 @@ import trio
 from gossamer.gossip.merge.messages import MergeRecord
 from gossamer.gossip.merge.rounds.watchdog import OVERDUE_S
 from gossamer.gossip.merge.rules.record import restored_height
+from gossamer.gossip.merge.rules.stewards import decisions_in
+from gossamer.gossip.stewards.messages import Decision
 from gossamer.netsim.checkers.base import BaseChecker, MachineView, ReportFailure, WorldView
 from gossamer.netsim.checkers.conservation import Conservation
 from gossamer.netsim.checkers.lost_work import has_bad_disk
 from gossamer.netsim.world.marks import MarkRegistry, Places, Steps
 from gossamer.netsim.world.trainer import trainer_of
-from gossamer.node.rules.plans import is_undone
 from gossamer.node.weights.merging.host import Adoption
 from gossamer.node.weights.mode import WeightsNode
-from gossamer.training.spec.run_spec import run_id
 
 CAUSES = ("unsaved", "dropped", "rejected", "late", "interrupted")
 """Why a step may be missing. ``netsim.results.METRICS`` describes them."""
@@ -38,6 +38,7 @@ one of every member among strangers, who drop a branch that would raise their lo
 class Marks(BaseChecker):
     """The core's last merge has all earlier steps of the liveness phase's members, unless one of ``CAUSES`` applies.
 
+    An undo excuses the steps that it takes back.
     Every cause excuses only a limited number of steps. A fork is no such cause. Where strangers drop a branch, its
     members must have reported the loss.
     """
@@ -49,11 +50,10 @@ class Marks(BaseChecker):
         world: WorldView,
         report: ReportFailure,
         registry: MarkRegistry,
-        conservations: Sequence[Conservation],
+        conservation: Conservation,
     ) -> None:
         super().__init__(world, report)
-        self._conservations = conservations
-        """One for each plan."""
+        self._conservation = conservation
         self._registry = registry
         self._merged = registry.taken_by()
         """The steps that have been in any global weights."""
@@ -75,22 +75,18 @@ class Marks(BaseChecker):
         self._too_many = registry.taken_by()
         """The steps beyond the limit of an excuse. No later event excuses them."""
         self._met_end_s: dict[int, float] = {}
-        self._plans: dict[int, bytes] = {}
         self._final_rounds: dict[int, bytes] = {}
         self._offered_early: set[tuple[int, bytes]] = set()
         """The machines whose offer to a round was fixed before that round became the last, and its parent."""
-        self._brought = registry.taken_by()
-        """The steps that members have brought into a later plan, which the change may have kept from a merge."""
-        self._brought_branches = registry.taken_by()
-        self._taken_out: defaultdict[bytes, Steps] = defaultdict(registry.taken_by)
-        """The brought steps by the plan that they come from. A member that is still there no longer merges them."""
+        self._undone = registry.taken_by()
+        self._undos: dict[int, Decision] = {}
+        """The last undo that each machine has adopted."""
         self._due = registry.taken_by()
         self._summary: dict[str, float] = {}
 
     def attach(self, machine: MachineView, node: WeightsNode) -> None:
         host, trainer = node.mode.merge_host, trainer_of(node)
         captured = self._registry.taken_by()
-        self._note_move(machine, node)
         self._met_end_s.pop(machine.number, None)
         self._usual_slowness.setdefault(machine.number, machine.compute.slowness)
 
@@ -115,20 +111,6 @@ class Marks(BaseChecker):
         if self.world.spec.merge.newcomers:
             self.hook(host.take).before(lambda *_, **__: self._check_report(machine, node))
             self.hook(trainer.learner.run_slice).before(lambda *_, **__: self._note_slice(machine, node))
-
-    def _note_move(self, machine: MachineView, node: WeightsNode) -> None:
-        """The steps of a branch that a change of plan has left out are unmerged again. An undone plan's are lost."""
-        before, self._plans[machine.number] = self._plans.get(machine.number), run_id(node.spec)
-        if before is None or before == run_id(node.spec) or not node.options.trains:
-            return
-        start = self._adopted[machine.number] = self._registry.found_in(trainer_of(node).learner.read())
-        left_out = self._registry.taken_by(machine.number) & ~start
-        self._brought |= left_out
-        self._taken_out[before] |= left_out
-        self._brought_branches |= left_out & self._merged
-        self._merged &= ~left_out
-        if is_undone(before, node.spec):
-            self._excused["rejected"] |= left_out
 
     def ended(self, machine: MachineView, node: WeightsNode, how: str) -> None:
         # A node that stops waits only two usual steps for the running one, which its checkpoint has to follow.
@@ -185,8 +167,6 @@ class Marks(BaseChecker):
     def _note_end(self, machine: MachineView, adoption: Adoption) -> None:
         """A contributor whose final merge was overdue has been cut off, and could not know that the run would end."""
         unmerged = self._unmerged(machine)
-        if not adoption.contributed:  # It was away from its move until the end.
-            self._excused["dropped"] |= unmerged & self._brought
         if adoption.contributed and (machine.number, adoption.record.parent) in self._offered_early:
             count_max = self._interruption_steps(machine)
         elif adoption.contributed and adoption.duration_s <= OVERDUE_S:
@@ -199,17 +179,23 @@ class Marks(BaseChecker):
 
     def _note_adoption(self, machine: MachineView, node: WeightsNode, adoption: Adoption) -> None:
         record, steps = adoption.record, self._registry.found_in(adoption.global_weights)
-        merged = steps & ~self._taken_out[self._plans[machine.number]]
         for excused in self._excused.values():
-            excused &= ~merged | self._merged  # These steps have survived what might have lost them.
-        self._merged |= merged
+            excused &= ~steps | self._merged  # These steps have survived what might have lost them.
+        self._merged |= steps
         self._too_many &= ~steps
         if not self._adopted[machine.number].any() and record.height > 1:
             self._excused["dropped"] |= self._unmerged(machine) & self._missing(machine, node)
         self._adopted[machine.number] = self._in_record[adoption.record_hash] = steps
         visible = self._registry.visible_in(adoption.global_weights)
         self._visible[adoption.record_hash] = visible
-        if restored_height(record):
+        rollback = decisions_in(record, node.mode.rules).rollback
+        is_undo = rollback and node.spec.plan and not rollback.choice.repairs
+        if rollback and is_undo and self._undos.get(machine.number) != rollback.decision:
+            self._undos[machine.number] = rollback.decision
+            self._undone |= (
+                self._registry.taken_by(machine.number) | self._in_record[record.parent]
+            ) & ~steps
+        elif restored_height(record):
             self._excused["rejected"] |= self._unmerged(machine) | (self._in_record[record.parent] & ~steps)
         for author in self._rejected_in(record):
             self._excused["rejected"] |= self._unmerged(author)
@@ -218,11 +204,9 @@ class Marks(BaseChecker):
             self._excused["dropped"] |= self._registry.steps_at(
                 self._visible.get(dropped, visible) & ~visible
             )
-        if node.mode.schedule.is_final(record.point):
+        if node.mode.schedule.is_final(node.mode.merges.point_of(record)):
             self._note_end(machine, adoption)
         self._erased[machine.number] = self._missing(machine, node)
-        # A brought branch is scaled down, so compression may leave its marks in the member's own weights.
-        self._excused["dropped"] |= self._brought_branches & self._unmerged(machine)
 
     def _rejected_in(self, record: MergeRecord) -> list[MachineView]:
         verdicts = record.review.verdicts if record.review else ()
@@ -236,7 +220,9 @@ class Marks(BaseChecker):
 
         def taken(_: None) -> None:
             erased = self._missing(machine, node) & ~before
-            steps = erased & merged & ~self._excused["rejected"] & ~self._excused["interrupted"]
+            steps = (
+                erased & merged & ~(self._undone | self._excused["rejected"] | self._excused["interrupted"])
+            )
             # As in the records, a step that has reached one of four shards counts as a quarter.
             lost = self._registry.count_missing(steps, trainer_of(node).observe())
             self._dropped[number] += lost
@@ -274,10 +260,9 @@ class Marks(BaseChecker):
             self._due = self._registry.taken_by(*(each.number for each in self.honest() if each.wanted))
 
     def finished(self, now_s: float) -> None:
-        for conservation in self._conservations:
-            self._excused["interrupted"] |= conservation.lost  # It has failed unless these had an excuse.
+        self._excused["interrupted"] |= self._conservation.lost  # It has failed unless these had an excuse.
         kept = np.all([self._in_head(number) for number in self.world.core], axis=0)
-        missing = self._due & ~kept
+        missing = self._due & ~kept & ~self._undone
         self._summary["steps_marked"] = float(self._due.sum())
         for cause, excused in self._excused.items():
             excused &= ~self._too_many

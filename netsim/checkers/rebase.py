@@ -81,7 +81,7 @@ class Rebase(BaseChecker):
         if (observed := self._contributions.find(record.parent, own)) is None:
             return None
         pending = host.progress.pending.get(record.parent)
-        is_last = pending is not None and pending.is_final and record.point >= host.shape.rules.points
+        is_last = pending is not None and pending.is_final and record.point >= host.shape.rules.last_point
         if origin is None or is_last or not record.updates:
             return torch.from_numpy(observed.values.copy())
         decoded = self._decoded(node, own)

@@ -127,7 +127,7 @@ class MergeProgress(HealingChecker):
 
     def __init__(self, world: WorldView, report: ReportFailure, healing_s_max: float) -> None:
         super().__init__(world, report, healing_s_max)
-        self._points = Schedule.of(world.spec).merge_points
+        self._spec, self._points = world.spec, Schedule.of(world.spec).merge_points
         self._timeout_s = world.spec.merge.wait_s_max + COMMIT_S
         self._rank = -1
         """The best head's participants. Unlike its height, they also grow when a shorter branch wins."""
@@ -150,6 +150,13 @@ class MergeProgress(HealingChecker):
 
     def check(self, now_s: float) -> None:
         nodes = [node for _, node in self.running()]
+        latest = max(
+            (node.spec for node in nodes),
+            key=lambda spec: spec.plan.rank if spec.plan else 0,
+            default=self._spec,
+        )
+        if latest is not self._spec:
+            self._spec, self._points = latest, Schedule.of(latest).merge_points
         self._highest_point = max(
             [self._highest_point, *(node.mode.merger.chain.current_round.point for node in nodes)]
         )
@@ -183,7 +190,7 @@ class MergeProgress(HealingChecker):
         passed = with_best_head(nodes).mode.merger.chain.current_round.point if nodes else len(self._points)
         if passed >= len(self._points):
             return False
-        steps_total = self.world.spec.train.steps
+        steps_total = self._spec.train.steps
         point, before = self._points[passed], self._points[passed - 1] if passed else 0.0
         steps_between = (point - before) * steps_total
         if trio.current_time() < self._paced_since_s + self._stretched_s(nodes, before, point):
@@ -198,7 +205,7 @@ class MergeProgress(HealingChecker):
 
     def _stretched_s(self, nodes: list[WeightsNode], before: float, point: float) -> float:
         """Return the time between two points while the run waits for the data of a member that is behind them."""
-        total = self.world.spec.train.steps
+        total = self._spec.train.steps
         paces = [node.mode.pace for node in nodes]
         awaited = {pace.shares.slowest for pace in paces if isinstance(pace, AdaptivePace)}
         left_s = [
@@ -219,7 +226,7 @@ class MergeProgress(HealingChecker):
         step = self._steps.get(node.contact.local, 0) + steps_between
         slack = SLACK_POINTS * steps_between if self.world.spec.schedule.preset == "adaptive" else 0.0
         point = self._points[min(self._highest_point, len(self._points) - 1)]
-        return max(step, min(point * self.world.spec.train.steps, step + slack))
+        return max(step, min(point * self._spec.train.steps, step + slack))
 
 
 class FinalAgreement(HealingChecker):

@@ -53,7 +53,7 @@ def _quadratic_learners(scenario: Scenario, marks: MarkRegistry | None) -> Learn
         built = (
             Quadratic(spec, problem, run=run, peer=machine.peer, part=part)
             if marks is None
-            else MarkingQuadratic(spec, problem, marks.in_run(spec), run=run, peer=machine.peer, part=part)
+            else MarkingQuadratic(spec, problem, marks, run=run, peer=machine.peer, part=part)
         )
         if scenario.jobs:
             built.read_data(machine.peer)

@@ -34,12 +34,13 @@ from gossamer.common.size_policy import UNSCALED, Scale
 from gossamer.gossip.messages import Count, GossipMessage, Hash
 from gossamer.gossip.stored_file import SEALED_CBOR
 from gossamer.netsim.world.marks import MARK, MarkRegistry
+from gossamer.node.rules.plans import first_of
 from gossamer.training.data.sharing import ReadingState, SharedReader
 from gossamer.training.inner.learner import HeldOutSample, SliceReport, Snapshot
 from gossamer.training.inner.trainer import CheckpointError
 from gossamer.training.layout import ParameterLayout, TensorSpan
 from gossamer.training.outer.state import merge_partitions
-from gossamer.training.spec.run_spec import RunSpec, spec_from_bytes
+from gossamer.training.spec.run_spec import RunSpec
 from gossamer.training.spec.step_plan import StepPlan
 from gossamer.training.spec.tensor_table import Kind
 
@@ -149,7 +150,7 @@ class Quadratic:
 
     def read_data(self, peer: str) -> None:
         """From now on, read data that lasts for ``train.steps``: the run's if it is shared, or else its own."""
-        train = (spec_from_bytes(self.spec.follows.first) if self.spec.follows else self.spec).train
+        train = first_of(self.spec).train
         data = NamedData(
             "" if self.spec.shared_data else peer, StepPlan.of(train).sequences_until(train.steps)
         )

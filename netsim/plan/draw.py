@@ -67,6 +67,8 @@ class SeedPlan:
     founder_leaves_s: float | None = None
     outage: Outage | None = None
     changes_s: tuple[float, ...] = ()
+    undos: int = 0
+    """How many of the last changes are undos."""
     """The founder changes the plan at the first opportunity after each of these times."""
 
     def with_outage(self, outage: Outage) -> SeedPlan:
@@ -120,7 +122,7 @@ class SeedPlan:
         if self.founder_leaves_s is not None:
             run["founder_leaves_s"] = round(self.founder_leaves_s)
         if self.changes_s:
-            run["changes_s"] = list(map(round, self.changes_s))
+            run["changes_s"], run["undos"] = list(map(round, self.changes_s)), self.undos
         if self.outage is not None:
             run["all_off"] = {"at_s": self.outage.at_s, "for_s": round(self.outage.for_s)}
         return {
@@ -214,15 +216,20 @@ def plan(scenario: Scenario, seed: int) -> SeedPlan:
         routers=routers,
         late_joins_s=late_joins_s,
         founder_leaves_s=draw_founders_exit(scenario, calm_at_s, generator(seed, "founder")),
-        changes_s=_changes(scenario, calm_at_s, generator(seed, "changes")),
+        **_changes(scenario, calm_at_s, generator(seed, "changes")),
     )
     outage = draw_outage(scenario, calm_at_s, generator(seed, "outage"))
     return drawn.with_outage(outage) if outage else drawn
 
 
-def _changes(scenario: Scenario, calm_at_s: float, rng: random.Random) -> tuple[float, ...]:
+def _changes(scenario: Scenario, calm_at_s: float, rng: random.Random) -> dict[str, Any]:
+    """Half of the runs that change then undo one change or all, within two minutes each."""
     count = rng.choice((1, 2)) if rng.random() < scenario.members.changes_plan else 0
-    return tuple(sorted(rng.uniform(0, 0.6 * calm_at_s) for _ in range(count)))
+    times_s = sorted(rng.uniform(0, 0.6 * calm_at_s) for _ in range(count))
+    undos = rng.choice((0, 0, 1, count)) if count else 0
+    for _ in range(undos):
+        times_s.append(times_s[-1] + rng.uniform(0, 120))
+    return {"changes_s": tuple(times_s), "undos": undos}
 
 
 def _shifts(scenario: Scenario, seed: int, until_s: float) -> Iterator[Shift]:

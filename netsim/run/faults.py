@@ -42,10 +42,10 @@ from gossamer.netsim.scenario import (
     Throttle,
 )
 from gossamer.netsim.world.attackers import ATTACKERS
+from gossamer.netsim.world.changes import change, undo
 from gossamer.netsim.world.circuits import Route
 from gossamer.netsim.world.crash_injection import at_operation
 from gossamer.netsim.world.links import PartOf
-from gossamer.netsim.world.moving import change
 from gossamer.netsim.world.world import SimMachine, World
 from gossamer.node.planning.remaining_run import with_steps
 from gossamer.node.weights.mode import WeightsNode
@@ -188,11 +188,18 @@ class FaultInjector:
             await self._end(founder, how)
 
     async def _change_plan(self) -> None:
-        for at_s in self._plan.changes_s:
+        for number, at_s in enumerate(self._plan.changes_s):
+            is_undo = number >= len(self._plan.changes_s) - self._plan.undos
+            verb = "undone a change of" if is_undo else "changed"
             await trio.sleep_until(at_s)
-            while not await self._world.as_process(0, _try_change):  # noqa: ASYNC110
+            while not await self._world.as_process(0, undo if is_undo else _try_change):  # noqa: ASYNC110
                 await trio.sleep(JOINED_POLL_S)
-            self._record_event("phase", [0], "the founder has changed the plan", None)
+            self._record_event(
+                "phase",
+                [0],
+                f"the founder has {verb} the plan",
+                None,
+            )
             with self._fault_active():
                 await trio.sleep(MOVE_S)
 

@@ -201,8 +201,7 @@ class _Run:
                 exact_loss=scenario.learner.kind == "quadratic",
                 founders=scenario.nodes - scenario.arrivals.later,
             )
-            build = checkers.build_by_run if self._plan.changes_s else checkers.build
-            all_checkers = build(world, self._fail, self._marks, scenario.liveness.healing_s_max)
+            all_checkers = checkers.build(world, self._fail, self._marks, scenario.liveness.healing_s_max)
             world.observers += [metrics, *all_checkers]
             with self._scope:
                 await self._phases(world, metrics, all_checkers)

@@ -4,7 +4,6 @@ These weights start at zero, and no gradient moves them. Averaging shrinks a mar
 A step sets its mark in every partition. Partitions that are too small for all marks share them within their shard.
 """
 
-import copy
 import itertools
 from collections.abc import Sequence
 
@@ -15,7 +14,6 @@ from torch import Tensor
 from gossamer.common.errors import GossamerError
 from gossamer.training.kernels import BLOCK
 from gossamer.training.outer.partitions import Partitions
-from gossamer.training.spec.run_spec import RunSpec, run_id
 
 MARK = 2.0**-16
 """Too small to affect the loss or the defenses."""
@@ -53,14 +51,6 @@ class MarkRegistry:
         self._blocks = iter(range(0, count - BLOCK + 1, BLOCK))
         self._next: dict[int, int] = {}
         self._whole = self
-        self._plans: dict[bytes, MarkRegistry] = {}
-
-    def in_run(self, spec: RunSpec) -> MarkRegistry:
-        """Return a registry in which only the steps of one plan have authors. This one has those of all plans."""
-        if run_id(spec) not in self._plans:
-            plan = self._plans[run_id(spec)] = copy.copy(self)
-            plan.authors = np.full(len(self.authors), UNUSED)
-        return self._plans[run_id(spec)]
 
     def assign(self, machine: int) -> int:
         """Return the index of an unused mark. Raises GossamerError if there is none."""

@@ -216,6 +216,7 @@ class SimLauncher:
         await trio.sleep(self.restart_s)
         trainer = self._trainer
         trainer.learner.load(self._initial)
+        vars(trainer.learner)["spec"] = trainer.spec  # A real trainer is built anew for the plan.
         trainer.reader = trainer.learner.reader
         trainer.process = SimLink(trainer.learner, lambda: trainer.is_paused)
         return trainer.process

@@ -19,15 +19,14 @@ from gossamer.common.size_policy import UNSCALED, Scale, SizePolicy
 from gossamer.gossip.blobs.server import BlobServer
 from gossamer.gossip.disk import Disk
 from gossamer.gossip.stewards.stewardship import FILE as DECISIONS
+from gossamer.gossip.stewards.stewardship import load_decisions
 from gossamer.netsim.world.compute import SimCompute
 from gossamer.netsim.world.determinism import frozen
 from gossamer.netsim.world.disk import SimDisk, real_disk_bytes
-from gossamer.netsim.world.moving import initial_weights, moved
 from gossamer.netsim.world.network import HOME_LINK, LinkModel, SimNetwork, address_of, open_sim_network
 from gossamer.netsim.world.scaled_blobs import ScaledDownload, store_on
 from gossamer.netsim.world.signer import StubSigner, machine_peer, world_key
 from gossamer.netsim.world.trainer import SimLauncher, SimTrainer, trainer_of
-from gossamer.node.changes.entering import decided_successor
 from gossamer.node.costs import Costs
 from gossamer.node.factory import build_node
 from gossamer.node.home.config import MeasuredLoss
@@ -37,6 +36,7 @@ from gossamer.node.mode import Mode
 from gossamer.node.node import Node, open_blobs
 from gossamer.node.one_byte.gradients import TrainerGradients
 from gossamer.node.progress.pause import starts_paused
+from gossamer.node.rules.following import decided_plan, no_decisions
 from gossamer.node.runtime import NodeOptions, Runtime
 from gossamer.node.state.persistent_state import NodeState, begin_incarnation
 from gossamer.node.trainer.link import TrainerGone
@@ -69,9 +69,7 @@ class SimMachine:
     compute: SimCompute
     costs: Costs
     spec: RunSpec
-    """The run that it is in, which follows the changes of plan."""
-    start: torch.Tensor | None = None
-    """The initial weights of a run that follows one."""
+    """The plan that it has entered."""
     trains: bool = True
     """False for a keeper, as with ``--no-train``."""
     hours: Hours | None = None
@@ -277,10 +275,16 @@ class World:
         return machine.launcher
 
     def _learner(self, machine: SimMachine) -> Any:
-        learner = cast(Learner, self._learners(machine))
-        if machine.start is not None:
-            learner.write(machine.start)
-        return learner
+        return self._learners(machine)
+
+    def _on_plan(self, machine: SimMachine, node: WeightsNode, follow: Callable[[], None]) -> None:
+        if machine.trains:
+            self._launcher(machine, node)
+        follow()
+
+    async def _prepare_plan(self, machine: SimMachine, plan: RunSpec) -> None:
+        machine.spec = plan
+        await trio.sleep(self.reload_s)
 
     async def _supervise_trainer(self, machine: SimMachine, mode: WeightsMode, launcher: SimLauncher) -> None:
         with launcher.scope, contextlib.suppress(TrainerGone):
@@ -378,20 +382,16 @@ class World:
         machine.supervised = False
 
     async def _follow_plan(self, machine: SimMachine) -> None:
-        machine.spec = machine.spec if machine.spec.follows else self.spec
-        has_plan = b"ChangePlan" in (
-            machine.disk.peek(DECISIONS.path) or b""
-        )  # Other starts take no operation.
-        if has_plan and (successor := await decided_successor(machine.disk, machine.spec)):
-            disk = await moved(machine.disk, self._learner(machine), machine.peer, successor)
-            disk.capacity_bytes, disk.operation_s = machine.disk.capacity_bytes, machine.disk.operation_s
-            machine.disk, machine.spec, machine.start = disk, successor, None
+        machine.spec = self.spec
+        if b"UsePlan" in (machine.disk.peek(DECISIONS.path) or b""):  # Other starts take no operation.
+            known = await load_decisions(machine.disk, no_decisions(self.spec))
+            machine.spec = decided_plan(self.spec, known) or self.spec
 
     async def _run_incarnation(self, machine: SimMachine, state: NodeState) -> None:
         machine.stopping = False
         try:
             await self._run(machine, state)
-            if machine.node is not None and not (machine.stopping or machine.node.contact.is_following):
+            if machine.node is not None and not machine.stopping:
                 raise RuntimeError("the node stopped without being asked to")
         except Exception as error:
             if self._failed is None:
@@ -429,34 +429,19 @@ class World:
             )
             blobs = open_blobs(runtime.transport, runtime.disk, options)
             blobs.store = store_on(runtime.disk, self.scale, options.store_bytes_max)
-            if machine.spec.follows and not await self._load_start(machine, runtime, options, blobs):
-                return
             paused = await starts_paused(runtime, options)
             machine.node = self._build(machine, runtime, options, state, paused, blobs)
-            if machine.trains and (paused or machine.hours) and machine.weights_node is not None:
-                self._launcher(machine, machine.weights_node)
+            if (node := machine.weights_node) is not None:
+                node.mode.switch.prepare = partial(self._prepare_plan, machine)
+                node.contact.on_plan = partial(self._on_plan, machine, node, node.contact.on_plan)
+                if machine.trains and (paused or machine.hours):
+                    self._launcher(machine, node)
             if machine.corrupt is not None:
                 machine.corrupt(machine.node)
             for observer in self.observers:
                 observer.started(machine)
             machine.started.set()
             await machine.node.run()
-
-    async def _load_start(
-        self, machine: SimMachine, runtime: Runtime, options: NodeOptions, blobs: BlobServer
-    ) -> bool:
-        """Return False if the plan has changed again."""
-        await blobs.store.load()
-        blobs.serve()
-        with trio.CancelScope() as starting:
-            if machine.start is None:
-                await trio.sleep(self.reload_s)
-            if machine.trains:
-                learner = self._learner(machine)
-                machine.start = await initial_weights(
-                    runtime, machine.disk, blobs.store, learner, starting.cancel, options
-                )
-        return not starting.cancel_called
 
     def _build(
         self,
@@ -515,9 +500,9 @@ def text_learners(spec: RunSpec, corpus: Corpus, *, machines: int) -> LearnerFac
 
     def build(machine: SimMachine) -> Learner:
         return Trainer.build(
-            machine.spec if machine.spec.follows else spec,
+            machine.spec if machine.spec.plan else spec,
             corpus,
-            run=run_id(machine.spec if machine.spec.follows else spec),
+            run=run_id(spec),
             peer=machine.peer,
             part=(machine.number % machines + 1, machines),
             device="cpu",

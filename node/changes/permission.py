@@ -5,6 +5,7 @@ import trio
 from gossamer.common.errors import GossamerError
 from gossamer.node.home.folder import Home
 from gossamer.node.peers.stewards import not_entitled
+from gossamer.node.rules.plans import changes_of
 from gossamer.node.runs.past_runs import past_run
 from gossamer.node.runs.stored_run import StoredRun
 from gossamer.node.status import NodeStatus
@@ -21,6 +22,10 @@ def changeable_run(home: Home, status: NodeStatus) -> StoredRun:
             if run.is_finished
             else "only a run of the built-in trainer with merges can change",
             fix="stop the node, and train its result further: gossamer train continue more.toml",
+        )
+    if status.changes and len(status.changes) != len(changes_of(spec)):
+        raise GossamerError(
+            "this node is still following the last change", fix="try again soon: gossamer status"
         )
     if not status.is_steward and status.peer != spec.founder:
         raise not_entitled(

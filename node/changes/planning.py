@@ -5,7 +5,6 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 
-import trio
 from msgspec import UNSET
 from msgspec.structs import replace
 
@@ -34,13 +33,19 @@ from gossamer.node.planning.remaining_run import rest_of, with_steps
 from gossamer.node.planning.request import LengthRequest
 from gossamer.node.planning.shared_data import stored_location
 from gossamer.node.planning.text_checks import PlanWarning, text_warnings
-from gossamer.node.rules.plans import Rows, changes_of, first_plan, steps_before, terms_of
-from gossamer.node.runs.lineage import rate_share, training_after, with_earlier
+from gossamer.node.rules.plans import (
+    Rows,
+    first_plan,
+    founding_changes,
+    steps_before,
+    terms_of,
+)
+from gossamer.node.runs.lineage import peak_rate_of, rate_share
 from gossamer.node.runs.plans import stored_plans
-from gossamer.node.runs.stored_run import step_at
+from gossamer.node.runs.stored_run import StoredRun, step_at
 from gossamer.node.shared_data.pinning_pairs import read_run_pairs, with_pairs, with_pairs_checked_in
 from gossamer.node.shared_data.provenance import Provenance
-from gossamer.node.status import NodeStatus, nothing_to_change_from
+from gossamer.node.status import NodeStatus
 from gossamer.training.data.evaluation.pair_columns import PairColumns
 from gossamer.training.data.files.fingerprints import file_fingerprint
 from gossamer.training.data.loading.location import DataLocation
@@ -48,7 +53,7 @@ from gossamer.training.data.shards.documents import Source
 from gossamer.training.spec.card import NO_CARD, CardSpec
 from gossamer.training.spec.follows import Change
 from gossamer.training.spec.models import HuggingFaceSpec
-from gossamer.training.spec.run_spec import RunSpec
+from gossamer.training.spec.run_spec import RunSpec, plan_hash
 from gossamer.training.spec.sections import with_learning_rate
 from gossamer.training.spec.shared_data import ADDED_TEXT, SharedDataSpec
 from gossamer.training.spec.withdrawals import WithdrawalSpec
@@ -90,20 +95,29 @@ class ChangedPlan:
     readings: Sequence[SourceReading] = ()
     warnings: Sequence[PlanWarning] = ()
     undone: Change | None = None
+    changes: bytes = b""
+    """The hash of the plan that it changes."""
     notes: Rows = ()
 
 
 def plan_undo(home: Home, status: NodeStatus, now_s: float) -> ChangedPlan:
     """Raises GossamerError."""
     run = changeable_run(home, status)
-    undoing, done = trio.run(plan_undoing, home, run, now_s), step_at(run.spec, run.chain.current_round.point)
+    undoing, done = plan_undoing(home, run, now_s), _done(run, status)
     again = PlanWarning(
         "the last change is undone already, so this undoes an earlier one", "see: gossamer status"
     )
-    warnings = [again] if changes_of(run.spec)[-1].undoes else []
+    warnings = [again] if run.spec.is_undoing else []
     before, notes = rest_of(run, done), [("stays", text) for text in undoing.stays]
     return ChangedPlan(
-        before, undoing.planned, done, _step_s(status), warnings=warnings, undone=undoing.change, notes=notes
+        before,
+        undoing.planned,
+        done,
+        _step_s(status),
+        warnings=warnings,
+        undone=undoing.change,
+        changes=plan_hash(run.spec),
+        notes=notes,
     )
 
 
@@ -113,11 +127,11 @@ def plan_change(
     """Plan what ``request`` asks of the run that has this ``status``. Raises GossamerError or OSError."""
     run = changeable_run(home, status)
     _check(run.spec, status, request)
-    done, step_s = step_at(run.spec, run.chain.current_round.point), _step_s(status)
+    done, step_s = _done(run, status), _step_s(status)
     before = spec = rest_of(run, done)
     model = find_local_model(spec, home.run_folder(run.id) / FOLDER)
     location = spec.shared_data and stored_location(run.spec, home.run_folder(run.id))
-    plan = ChangedPlan(before, spec, done, step_s)
+    plan = ChangedPlan(before, spec, done, step_s, changes=plan_hash(run.spec))
     if request.changes_data:
         if not (location and model):
             raise GossamerError("this node lacks the run's data or its model", fix="use a node that trains")
@@ -137,12 +151,11 @@ def plan_change(
         spec = with_pairs(spec, read_run_pairs(request.pairs, request.pair_columns), location, home)
     if request.questions:
         spec = replace(spec, data=replace(spec.data, questions=request.questions))
-    trained = training_after(run, run.spec.earlier or None, False)
+    peak = run.rate_factor * peak_rate_of(run.spec, run.spec.earlier or None)
     if added and request.learning_rate is None:
-        spec = _with_rate_for_new_text(spec, trained.peak_rate, steps_before(run.spec) + done)
-    spec = with_earlier(spec, trained)
+        spec = _with_rate_for_new_text(spec, first_plan(run.spec), peak, steps_before(run.spec) + done)
     if (rate := request.learning_rate) is not None:
-        warnings += _rate_warnings(rate, before.optimizer.learning_rate, trained.peak_rate)
+        warnings += _rate_warnings(rate, before.optimizer.learning_rate, peak)
         spec = replace(spec, optimizer=with_learning_rate(spec.optimizer, rate))
     readings: Sequence[SourceReading] = ()
     if request.changes_data:
@@ -214,7 +227,7 @@ def _files_shared_before(
     """Version 0.9.0 kept no fingerprints, so what it has withdrawn is known only by the files that had it."""
     spec, runs = editor.past, home.runs_folder
     named = {listing for entry in spec.withdrawals or () for listing in entry.sources}
-    if not any("withdraws" in each.what and not each.frees for each in changes_of(spec)):
+    if not any("withdraws" in each.what for each in founding_changes(spec)):
         return ()
     sources = {each for past in stored_plans(home, spec) for each, _ in past.spec.shared_sources}
     gone = (each for each in sources if each.listing not in {own.listing for own, _ in spec.shared_sources})
@@ -239,7 +252,7 @@ def _check_deadline(status: NodeStatus, spec: RunSpec) -> None:
         )
 
 
-def _with_rate_for_new_text(spec: RunSpec, peak: float, done: int) -> RunSpec:
+def _with_rate_for_new_text(spec: RunSpec, first: RunSpec, peak: float, done: int) -> RunSpec:
     """Return to the rate that one linear decay over the whole run would now have, if that is clearly higher."""
     rate, optimizer = float(f"{peak * rate_share(spec.train.steps, done):.2g}"), spec.optimizer
     if rate < RAISE_FACTOR_MIN * optimizer.learning_rate:
@@ -247,7 +260,7 @@ def _with_rate_for_new_text(spec: RunSpec, peak: float, done: int) -> RunSpec:
     raised = replace(
         with_learning_rate(optimizer, rate),
         min_rate_fraction=optimizer.min_rate_fraction * optimizer.learning_rate / rate,
-        warmup_steps=first_plan(spec).optimizer.warmup_steps,
+        warmup_steps=first.optimizer.warmup_steps,
     )
     return with_warmup_for(replace(spec, optimizer=raised), spec.train.steps)
 
@@ -289,14 +302,17 @@ def _with_card(spec: RunSpec, request: ChangeRequest) -> RunSpec:
     return replace(stated, data=replace(spec.data, shared=restated(spec.shared_data), mixed=mixed))
 
 
+def _done(run: StoredRun, status: NodeStatus) -> int:
+    merged = max(run.spec.first_step, step_at(run.spec, run.chain.current_round.point))
+    return min(max(merged, status.progress - steps_before(run.spec)), run.spec.train.steps - 1)
+
+
 def _step_s(status: NodeStatus) -> float | None:
     left = status.steps_total - status.progress
     return status.remaining_s / left if status.remaining_s and left > 0 else None
 
 
 def _check(spec: RunSpec, status: NodeStatus, request: ChangeRequest) -> None:
-    if status.last_merge is None and not spec.start:
-        raise nothing_to_change_from()
     is_tuned = isinstance(spec.model, HuggingFaceSpec)
     if request.readmits and request.data is None:
         raise UsageError("--readmit needs the text to admit: name it with --data")

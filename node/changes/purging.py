@@ -3,6 +3,7 @@
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from dataclasses import replace
+from pathlib import Path
 
 import structlog
 from msgspec import structs
@@ -41,7 +42,7 @@ def delete_withdrawn(home: Home, spec: RunSpec) -> None:
     for past in stored_plans(home, spec):
         for source, _ in past.spec.shared_sources if rank_of(past.spec) < rank_of(spec) else ():
             if source.listing not in present:
-                _delete(home, past, source, spec)
+                forget_source(home, home.run_folder(past.id), source, spec)
     named = tuple(listing for each in withdrawing(spec.withdrawals or ()) for listing in each.sources)
     _delete_in_related(home, spec, lambda _, source, __: source.listing.startswith(named))
 
@@ -84,7 +85,7 @@ def _delete_in_related(
             is_here = source.listing not in present and (folder / folder_name(source)).exists()
             if is_here and has_text(past, source, kind):
                 write_note(folder / LEDGER, spec.name)
-                _delete(home, past, source, spec)
+                forget_source(home, folder, source, spec)
                 log.warning(
                     f"deleted data of the run {past.spec.name} too, because it had the withdrawn text"
                 )
@@ -111,9 +112,9 @@ def _related(home: Home, spec: RunSpec) -> Iterator[PastRun]:
     )
 
 
-def _delete(home: Home, past: PastRun, source: SharedDataSpec, spec: RunSpec) -> None:
-    """Delete the records, the tokens and the held-out passages of a source of ``past``."""
-    folder, runs = home.run_folder(past.id), home.runs_folder
+def forget_source(home: Home, folder: Path, source: SharedDataSpec, spec: RunSpec) -> None:
+    """Delete the records, the tokens and the held-out passages of a source that ``spec`` lacks from a run's folder."""
+    runs = home.runs_folder
     names = (folder_name(source), folder_name(source, "tokens"), taught_text.OWN, EXAMPLES_FILE.path)
     delete_all(folder / name for name in names)
     discard_waiting(runs, source)

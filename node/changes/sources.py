@@ -78,10 +78,7 @@ def with_parts(spec: RunSpec, parts: Sequence[Part]) -> tuple[RunSpec, DataLocat
     )
     sources: dict[str, Any] = {"shared": structs.replace(first.section, **limits), "mixed": mixed or UNSET}
     data = (JsonlDataSpec if first.kind == "jsonl" else TextDataSpec)(**structs.asdict(spec.data) | sources)
-    anew = structs.replace(
-        spec.train, continues=UNSET
-    )  # A place in the data does not carry over to other data.
-    spec = with_warmup_for(structs.replace(spec, data=data, train=anew), max(1, round(total)))
+    spec = with_warmup_for(structs.replace(spec, data=data), max(1, round(total)))
     return spec, mixed_location(spec, [each.location for each in (first, *others)])
 
 

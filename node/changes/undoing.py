@@ -8,56 +8,51 @@ from msgspec import UNSET
 from msgspec.structs import replace
 
 from gossamer.common.errors import GossamerError
+from gossamer.gossip.merge.rules.record import rate_factor
 from gossamer.node.changes.sources import parts_of, with_parts
 from gossamer.node.home.folder import Home
-from gossamer.node.planning.length import with_warmup_for
-from gossamer.node.planning.remaining_run import rest_of, with_reading_of
-from gossamer.node.rules.plans import first_plan, last_undoable, reads_alike
-from gossamer.node.runs.past_runs import PastRun, has_blob, past_run
-from gossamer.node.runs.stored_run import StoredRun, step_at
+from gossamer.node.planning.remaining_run import rest_of
+from gossamer.node.rules.plans import last_undoable, rank_of
+from gossamer.node.runs.lineage import peak_rate_of
+from gossamer.node.runs.past_runs import PastRun
+from gossamer.node.runs.plans import own_plans
+from gossamer.node.runs.stored_run import StoredRun
 from gossamer.node.shared_data.location import shared_location
 from gossamer.node.shared_data.withdrawals import READMIT
+from gossamer.node.status import cannot_undo
 from gossamer.training.spec.follows import Change
-from gossamer.training.spec.run_spec import RunSpec
+from gossamer.training.spec.run_spec import RunSpec, own_part
+from gossamer.training.spec.sections import with_learning_rate
 
 
 @dataclass(frozen=True, slots=True)
 class Undoing:
     change: Change
-    undone: RunSpec
-    """The plan that the change began."""
     planned: RunSpec
+    peak_rate: float
     stays: Sequence[str]
     """What cannot be undone."""
 
 
-async def plan_undoing(home: Home, run: PastRun, now_s: float) -> Undoing:
+def plan_undoing(home: Home, run: StoredRun, now_s: float) -> Undoing:
     """Undo the last change that is still in force. Text that was withdrawn stays so. Raises GossamerError."""
-    if (found := last_undoable(run.spec)) is None:
+    if (change := last_undoable(run.spec)) is None:
         raise GossamerError(
-            "there is no change of plan to undo", fix="to undo merges: gossamer merge rollback"
+            "there is no change of plan to undo",
+            why="those that were made with an earlier version cannot be undone" * bool(rank_of(run.spec)),
+            fix="to undo merges: gossamer merge rollback",
         )
-    change, began = found
-    before, undone = (past_run(home, bytes.fromhex(plan)) for plan in (change.plan, began))
-    if not (before and undone and undone.spec.follows and has_blob(home, undone.spec.start or "")):
-        raise GossamerError(
-            "this home lacks the plan or the weights from before that change",
-            why="its node was away or no steward at the time",
-            fix="ask the steward who made the change; there: gossamer train change --undo",
-        )
-    stored = await StoredRun.open(home, before)
-    merge = stored.chain.get(bytes.fromhex(undone.spec.follows.merge)) or stored.chain.head_record
-    spec = rest_of(stored, step_at(before.spec, merge.record.point) if merge else 0)
+    if (before := own_plans(home, run.spec).get(change.plan)) is None:
+        raise cannot_undo()
+    spec = rest_of(dataclasses.replace(run, spec=before), change.step)
+    factor = rate_factor(change.repairs) / run.rate_factor  # The repairs since are undone too.
     spec, stays = _without_withdrawn(home, spec, run, now_s)
-    spec = replace(spec, train=replace(spec.train, continues=UNSET))
-    if reads_alike(spec, run.spec):
-        spec = replace(
-            spec, train=replace(spec.train, continues=with_reading_of(run, run.spec).train.continues)
-        )
-    # A member's optimizer may start afresh.
-    optimizer = replace(spec.optimizer, warmup_steps=first_plan(spec).optimizer.warmup_steps)
+    optimizer = with_learning_rate(spec.optimizer, factor * spec.optimizer.learning_rate)
     return Undoing(
-        change, undone.spec, with_warmup_for(replace(spec, optimizer=optimizer), spec.train.steps), stays
+        change,
+        replace(spec, optimizer=optimizer),
+        factor * peak_rate_of(before, before.earlier or None),
+        stays,
     )
 
 
@@ -76,7 +71,7 @@ def _without_withdrawn(home: Home, spec: RunSpec, run: PastRun, now_s: float) ->
             if (rest := labelled.get(each.section.label))
         ]
         if not any(each.steps for each in parts):
-            return replace(run.spec, optimizer=spec.optimizer), [
+            return replace(own_part(run.spec), optimizer=spec.optimizer), [
                 *stays,
                 "the added text, as the run has no other",
             ]

@@ -66,6 +66,8 @@ class Curve(msgspec.Struct, frozen=True, kw_only=True):
     sample_size: int = 0
     sample_share: float = 1.0
     """About what fraction of the held-out data it is."""
+    mixture: str = ""
+    """Identifies the sources and their shares, once a change of plan has made them others."""
     precision: str = ""
     """The dtype of the frozen base model, whose rounding shifts every loss. Empty if there is none or it is unknown."""
     points: list[CurvePoint] = []
@@ -121,22 +123,6 @@ class Curve(msgspec.Struct, frozen=True, kw_only=True):
             points=_thinned([*before, lowest.point, *after], keep=lowest.point),
             lowest=lowest,
             worse_points=max(1, self.worse_points) if is_worse else 0,
-        )
-
-    def for_next_plan(self) -> Curve | None:
-        """Return the curve with which the next plan begins. It has the best merge so far as its merge 0."""
-        if self.best is None or self.lowest is None or self.lowest.point != self.best.point:
-            return None
-        point = replace(self.best.point, step=0, height=0)
-        spikes = SpikeWatch(training_before=self.spikes.training_before)
-        return Curve(
-            sample=self.sample,
-            sample_size=self.sample_size,
-            sample_share=self.sample_share,
-            precision=self.precision,
-            lowest=replace(self.lowest, point=point),
-            best=replace(self.best, point=point, report=replace(self.best.report, height=0), tokens=0),
-            spikes=spikes if self.spikes.far_points else spikes.with_point(point, None),
         )
 
     @property

@@ -5,12 +5,11 @@ socket, start port mapping and LAN discovery, and then get the spec, from peers 
 """
 
 import contextlib
-import os
 import random
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iterator, Sequence
 from dataclasses import dataclass
-from functools import cache, partial
+from functools import partial
 from pathlib import Path
 
 import structlog
@@ -47,9 +46,9 @@ from gossamer.node.home.disk import LocalDisk
 from gossamer.node.home.folder import SPEC_FILE, Home
 from gossamer.node.peers.contact import parse_bootstrap
 from gossamer.node.peers.joining import SpecFetcher
-from gossamer.node.rules.following import later_plan, no_decisions
-from gossamer.node.rules.plans import steps_before
-from gossamer.node.runs.past_runs import past_run
+from gossamer.node.rules.following import decided_plan, later_run, no_decisions
+from gossamer.node.rules.plans import rank_of, steps_before
+from gossamer.node.runs.past_runs import past_run, stored_plan
 from gossamer.node.version import VERSION
 from gossamer.p2p.identity.keys import Identity
 from gossamer.p2p.identity.swarm_key import SwarmKey
@@ -57,7 +56,14 @@ from gossamer.p2p.libp2p.relay.server import RelayConfig
 from gossamer.p2p.libp2p.relay_listening import parse_relay
 from gossamer.p2p.libp2p.transport import Libp2pTransport, open_libp2p
 from gossamer.p2p.transport import PeerId, PeerInfo
-from gossamer.training.spec.run_spec import RunSpec, TooOld, canonical_bytes, check_startable, spec_from_bytes
+from gossamer.training.spec.run_spec import (
+    RunSpec,
+    SpecError,
+    TooOld,
+    check_startable,
+    run_bytes,
+    spec_from_bytes,
+)
 
 MEMBERS_ASKED_MAX = 16
 
@@ -77,7 +83,6 @@ class DaemonContext:
     limits: Limits
     identity: Identity
     transport: Libp2pTransport
-    spec: RunSpec
     disk: LocalDisk
     """The run folder."""
     bootstrap: Sequence[str]
@@ -97,6 +102,12 @@ class DaemonContext:
     @property
     def home(self) -> Home:
         return self.start.home
+
+    @property
+    def spec(self) -> RunSpec:
+        """The plan whose data the run's folder has."""
+        assert self.startup.spec
+        return self.startup.spec
 
     @property
     def config(self) -> NodeConfig:
@@ -201,7 +212,7 @@ async def open_daemon_context(
                     adapt_commands=home.adapt_commands,
                     port=config.dashboard_port,
                     key=key,
-                    token=_page_token(os.getpid()),
+                    token=new_token(),
                 )
                 startup.page_url = await services.start(page)
             metrics = None
@@ -226,12 +237,13 @@ async def open_daemon_context(
                 except TooOld as error:
                     error.fixes = [await newcomer.update_to_match(spec_source, AGENT), "then try again"]
                     raise
-                bootstrap = list(dict.fromkeys([*bootstrap, spec_source]))
-                if spec.stewards or spec.founder:  # An invite names the first plan.
-                    follower = PlanFollower(spec, LocalDisk(home.run_folder(run)), identity, lambda: None)
-                    await follower.ask(
-                        transport, PeerId(spec_source.rpartition("/")[2]), limits.call_timeout_s
+                if spec.plan:
+                    raise SpecError(
+                        "the invite names a later plan instead of a run", fix="ask for a new invite"
                     )
+                bootstrap = list(dict.fromkeys([*bootstrap, spec_source]))
+                follower = PlanFollower(spec, LocalDisk(home.run_folder(run)), identity, lambda: None)
+                await follower.ask(transport, PeerId(spec_source.rpartition("/")[2]), limits.call_timeout_s)
             if config.lan and found is None:
                 found = _start_lan_search(services, startup.first_run_id, transport, startup.swarm_key)
             # Until now only addresses that the user gave, or that lead to the run they named, were dialled.
@@ -240,20 +252,21 @@ async def open_daemon_context(
             check_may_be_listed(spec, config)
             check_spec(spec)
             startup.spec, disk = spec, LocalDisk(home.run_folder(run))
-            await disk.write_atomic(SPEC_FILE, canonical_bytes(spec))
-            if later_plan(spec, await load_decisions(disk, no_decisions(spec))):
+            await disk.write_atomic(SPEC_FILE, run_bytes(spec))
+            if later_run(spec, decisions := await load_decisions(disk, no_decisions(spec))):
                 await book_with(parse_bootstrap(bootstrap, limits), disk, identity.peer, limits)
                 startup.follow_plan()
                 await trio.sleep_forever()
+            spec = stored_plan(home.run_folder(run), run) or spec
+            startup.spec = spec = decided_plan(spec, decisions) or spec
             _announce_run(spec)
-            with _as_last_run(home, run, may_return=not spec.follows):
+            with _as_last_run(home, run, may_return=not rank_of(spec)):
                 yield DaemonContext(
                     start=start,
                     settings=settings,
                     limits=limits,
                     identity=identity,
                     transport=transport,
-                    spec=spec,
                     disk=disk,
                     bootstrap=bootstrap,
                     allowed=allowed,
@@ -265,12 +278,6 @@ async def open_daemon_context(
                     metrics=metrics,
                     startup=startup,
                 )
-
-
-@cache
-def _page_token(_process: int) -> str:
-    """An open page keeps its permission while the process goes from one plan to the next."""
-    return new_token()
 
 
 def _keep_key(file: Path, startup: Startup, key: SwarmKey) -> None:

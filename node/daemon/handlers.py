@@ -80,7 +80,7 @@ from gossamer.training.data.evaluation.sample import Sample
 from gossamer.training.inner.document_losses import BaseLosses, DocumentLosses
 from gossamer.training.inner.scoring.scorer import Scores
 from gossamer.training.spec.earlier import EarlierSpec
-from gossamer.training.spec.run_spec import run_id, spec_from_bytes
+from gossamer.training.spec.run_spec import plan_hash, run_id, spec_from_bytes
 
 MERGE_NOW_TIMEOUT_S = 120.0
 
@@ -211,11 +211,14 @@ class NodeHandlers(ContactHandlers):
             raise GossamerError(
                 "this node is in another run than the one that was planned", fix="repeat the command"
             )
+        changed = request.plan or plan_hash(self._node.spec)
         if request.undo:
-            spec = await self._plans.undo()
+            spec = await self._plans.undo(changed)
         else:
-            spec = await self._plans.change(spec_from_bytes(request.spec), request.done, self.snapshot)
-        return {"run": run_id(spec).hex(), "steps": spec.train.steps}
+            spec = await self._plans.change(
+                changed, spec_from_bytes(request.spec), request.done, request.rate
+            )
+        return {"run": run_id(spec).hex(), "steps": spec.train.steps - spec.first_step}
 
     def _other_peer(self, peer: str) -> PeerId:
         if not is_peer_id(peer) or peer == self._node.contact.local:

@@ -30,8 +30,6 @@ from gossamer.training.spec.run_spec import RunSpec
 DaemonMain = Callable[[DaemonContext], Awaitable[bool]]
 """A daemon's main function, called once its resources are open. Returns whether it handed over."""
 
-PAGE_S = 2.5
-"""Before a change of plan, the dashboard stays up this long, so that an open page learns why it will be gone."""
 
 log = structlog.get_logger()
 
@@ -47,14 +45,12 @@ async def start_daemon(
 ) -> bool:
     """Open the daemon's resources and run ``main``. Return whether it handed over, or raise GossamerError.
 
-    ``check_spec`` may refuse the run. Raises PlanChanged if the run has a successor.
+    ``check_spec`` may refuse the run. Raises PlanChanged if the start must be repeated for another plan.
     """
     startup = Startup(start.config.name, wall_time_s=wall_time_s)
     with startup.scope:
         async with open_daemon_context(start, startup, check_spec) as context:
             startup.handed_over = await main(context)
-            if startup.is_following and startup.page_url:
-                await trio.sleep(PAGE_S)
     if startup.is_following:
         raise PlanChanged(start.run_id)
     return startup.handed_over

@@ -14,6 +14,7 @@ import trio
 from gossamer.common.background import in_thread, open_service_nursery
 from gossamer.common.buffers import use_scratch_folder
 from gossamer.gossip.presence.start_gate import StartGate
+from gossamer.node.changes.entering import enter_plan
 from gossamer.node.compute import ThreadCompute
 from gossamer.node.costs import Costs
 from gossamer.node.daemon.context import AGENT, DaemonContext, wall_time_s
@@ -123,6 +124,8 @@ async def serve_node(context: DaemonContext, trainer: TrainerProcess | None = No
     context.settings.check = partial(_check_started_by, context.start.started_by, spec=context.spec)
     ACTIVITY.follows_log = True
     ACTIVITY.set("loading the model" if context.config.train else "starting")
+    if context.spec.plan:
+        await trio.to_thread.run_sync(enter_plan, context.home, context.spec)
     own_data = OwnData(context.home, context.config, context.spec)
     await in_thread(partial(own_data.check_at_start, is_first_join=is_first_join(context)))
     lobby = await _open_lobby(context)
@@ -272,7 +275,9 @@ async def _run(
     measurements = await read_measurements(context.disk)
     results = ResultRecorder(node, training.model, recorder.history, measurements, config.measure)
     earlier = await training_before(context.home, first_plan(context.spec))
-    commands = NodeHandlers(
+    if training.prepare_plan and (plans := node.mode.plans()):
+        plans.prepare = training.prepare_plan
+    commands: NodeHandlers = NodeHandlers(
         node,
         training.model,
         lobby,
@@ -281,14 +286,14 @@ async def _run(
         config.name,
         gateway.attach,
         earlier,
-        plans := PlanKeeper(context.home, node, recorder.history, config),
+        keeper := PlanKeeper(context, node, lambda: commands.snapshot()),
         context.home.run_folder(run_id(context.spec)),
     )
     summary = RunSummary(context.spec, config, context.home.adapt_commands)
     data = _data_recorder(context, node, training)
     background: list[Callable[[], Awaitable[None]]] = [
         data.run,
-        partial(plans.run, commands.snapshot),
+        keeper.run,
         partial(keep_withdrawals, context.home, node),
         InterimMeasurer(node, training.model, results).run,
         partial(end_commands_at_stop, node, training.model),
@@ -328,7 +333,7 @@ async def _open_recorder(context: DaemonContext, node: Node[Mode]) -> HistoryRec
     context.startup.history = history
     return HistoryRecorder(
         history,
-        spec=context.spec,
+        spec=lambda: node.spec,
         chain=node.mode.merge_chain(),
         folder=context.home.run_folder(run_id(context.spec)),
         wall_time_s=wall_time_s,
@@ -393,9 +398,9 @@ async def _show_activity(
 
 async def _log_progress(node: Node[Mode], commands: NodeHandlers) -> None:
     """Log training progress periodically. Individual mixes are logged only at debug level."""
-    total = node.spec.train.steps
     while True:
         await trio.sleep(PROGRESS_EVERY_S)
+        total = node.spec.train.steps
         if node.phase != Phase.TRAINING:
             continue
         facts: dict[str, float] = {"step": min(node.step, total)}

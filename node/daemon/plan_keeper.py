@@ -1,40 +1,30 @@
-"""A running node's part in changes of plan: it decides them, undoes a ruinous one, and frees the earlier plans."""
+"""A steward's node decides changes of plan, undoes a ruinous one, and repeats a withdrawal that has lost."""
 
-import contextlib
-import dataclasses
 from collections.abc import Callable
-from functools import cached_property, partial
+from dataclasses import replace
 
 import structlog
 import trio
 
 from gossamer.common.background import in_thread
 from gossamer.common.errors import GossamerError
-from gossamer.node.base.base_source import DRAWN_FOLDER
-from gossamer.node.changes.deciding import Proposal, change_plan, undo_change
+from gossamer.node.changes.deciding import Proposal, decide
 from gossamer.node.changes.planning import ChangeRequest, plan_change
 from gossamer.node.changes.undoing import plan_undoing
-from gossamer.node.daemon.monitoring.tensorboard import TENSORBOARD_FOLDER
-from gossamer.node.duties.supervision import AWAITS_UNDO
-from gossamer.node.history.run_history import RunHistory
-from gossamer.node.home.config import NodeConfig
-from gossamer.node.home.folder import Home
+from gossamer.node.daemon.context import DaemonContext
 from gossamer.node.mode import Mode
-from gossamer.node.model import kept_branches
 from gossamer.node.node import Node
 from gossamer.node.planning.remaining_run import rest_of
-from gossamer.node.rules.plans import change_rows, changes_of, tries_higher_rate, what_of
-from gossamer.node.runs.lineage import training_after, training_before
+from gossamer.node.rules.plans import change_rows, own_changes, steps_before, what_of
+from gossamer.node.runs.lineage import peak_rate_of
 from gossamer.node.runs.past_runs import PastRun
-from gossamer.node.runs.plans import free_earlier_plans, stored_plans
+from gossamer.node.runs.plans import own_plans
 from gossamer.node.runs.stored_run import StoredRun
-from gossamer.node.runs.trained_data import read_trained_data
 from gossamer.node.status import NodeStatus
-from gossamer.training.spec.earlier import EarlierSpec
-from gossamer.training.spec.run_spec import RunSpec
-from gossamer.training.spec.withdrawals import WithdrawalSpec, withdrawing
+from gossamer.training.spec.run_spec import RunSpec, plan_hash
+from gossamer.training.spec.withdrawals import withdrawing
 
-POLL_S, RETRY_S = 2.0, 30.0
+POLL_S, RETRY_S, FIRST_MERGE_S, ENTER_S = 1.0, 30.0, 120.0, 600.0
 RUINED_STEPS = 20
 """A higher rate is undone once it has kept the training loss far too high for this many steps."""
 EARLY_MERGES = 10
@@ -44,105 +34,92 @@ log = structlog.get_logger()
 
 
 class PlanKeeper:
-    """``snapshot()`` returns the status, and brings ``history`` up to date."""
+    """``snapshot()`` returns the node's status. The methods that decide raise GossamerError."""
 
-    def __init__(self, home: Home, node: Node[Mode], history: RunHistory, config: NodeConfig) -> None:
-        self._config = config
-        self._home = home
+    def __init__(self, context: DaemonContext, node: Node[Mode], snapshot: Callable[[], NodeStatus]) -> None:
+        self._context = context
         self._node = node
-        self._history = history
-        self._run = PastRun(node.contact.run_id, node.spec, 0)
+        self._snapshot = snapshot
+        self._deciding = trio.Lock()
 
-    async def change(self, planned: RunSpec, done: int, snapshot: Callable[[], NodeStatus]) -> RunSpec:
-        """Raises GossamerError."""
+    async def change(self, changed: bytes, rest: RunSpec, done: int, rate: float | None = None) -> RunSpec:
+        """Replace the plan with the hash ``changed``. A ``rate`` is the one that the user has chosen for ``rest``."""
+        async with self._deciding:
+            run = await self._run(changed)
+            what = what_of(change_rows(rest_of(run, done), rest))
+            return await self._decide(Proposal(rest, done, what, (rate or 0.0) / run.rate_factor))
+
+    async def undo(self, changed: bytes, why: str = "") -> RunSpec:
+        async with self._deciding:
+            run = await self._run(changed)
+            undoing = plan_undoing(self._context.home, run, self._node.runtime.wall_time_s())
+            step = steps_before(run.spec) + undoing.change.step
+            what = f"undoes the change at step {step:,}{why}, and returns to the weights from before it"
+            proposal = Proposal(undoing.planned, None, what, undoing.peak_rate, undoing.change)
+            return await self._decide(proposal)
+
+    async def _run(self, changed: bytes) -> StoredRun:
         node, chain = self._node, self._node.mode.merge_chain()
-        assert chain is not None
-        run, earlier = (
-            await StoredRun.read(node.runtime.disk, self._run),
-            await training_before(self._home, node.spec),
-        )
-        conversations = (await read_trained_data(run.disk)).has_conversations
+        if chain is not None and chain.current_round.is_genesis:  # An undo needs a merge to return to.
+            await node.mode.merge_now(FIRST_MERGE_S)
+        run = await StoredRun.read(node.runtime.disk, PastRun(node.contact.run_id, node.spec, 0))
+        if chain is None or changed != plan_hash(node.spec):
+            raise GossamerError("the plan has changed in the meantime", fix="repeat the command")
+        return replace(run, chain=chain)
 
-        def trained() -> EarlierSpec:
-            snapshot()
-            return training_after(
-                dataclasses.replace(run, chain=chain, history=self._history), earlier, conversations
-            )
+    async def _decide(self, proposal: Proposal) -> RunSpec:
+        """Return once the run's folder has the plan, so that a further command finds it there."""
+        spec = self._node.spec
+        step, peak = self._snapshot().progress - steps_before(spec), peak_rate_of(spec, spec.earlier or None)
+        plan = await decide(self._node, proposal, step=step, peak_rate=peak)
+        with trio.move_on_after(ENTER_S):
+            while not (self._is_entered or self._node.is_stopping):
+                await self._node.changed.wait()
+        return plan
 
-        what = what_of(change_rows(rest_of(run, done), planned))
-        return await change_plan(node, Proposal(planned, what, self._epochs_before(planned)), done, trained)
+    @property
+    def _is_entered(self) -> bool:
+        plans = self._node.mode.plans()
+        return plans is not None and plans.is_entered
 
-    async def undo(self, why: str = "") -> RunSpec:
-        """Raises GossamerError."""
-        undoing = await plan_undoing(self._home, self._run, self._node.runtime.wall_time_s())
-        what = f"undoes the change at step {undoing.change.step:,}{why}, and returns to the weights from before it"
-        planned, epochs = undoing.planned, changes_of(undoing.undone)[-1].epochs
-        proposal = Proposal(planned, what, self._history.plans.epochs if planned.train.continues else epochs)
-        return await undo_change(self._node, proposal, undoing.undone)
-
-    def _epochs_before(self, planned: RunSpec) -> float:
-        """An epoch is one of the first source."""
-        history, present = self._history, self._node.spec.shared_data
-        if planned.train.continues:
-            return history.plans.epochs
-        if present and planned.shared_data and present.label and present.label != planned.shared_data.label:
-            return 0.0
-        return history.plans.epochs + (history.epochs_of(history.own_peer) or 0.0)
-
-    async def run(self, snapshot: Callable[[], NodeStatus]) -> None:
-        node, is_freed = self._node, False
-        while node.spec.follows and not node.is_stopping:
-            status = snapshot()
-            may_decide = status.is_steward or status.peer == node.spec.founder
-            if not is_freed and (node.checkpoints.step or (status.is_keeper and status.last_merge)):
-                spared = (TENSORBOARD_FOLDER, DRAWN_FOLDER, kept_branches.FOLDER)
-                with contextlib.suppress(OSError):  # The next start tries again.
-                    await in_thread(
-                        partial(free_earlier_plans, self._home, node.spec, may_undo=may_decide, spared=spared)
-                    )
-                is_freed = True
-            if may_decide and status.phase != "finished" and await self._repeat_withdrawals(snapshot):
-                return
-            if may_decide and self._is_ruined(status):
+    async def run(self) -> None:
+        node, checked = self._node, None
+        while not node.is_stopping:
+            if node.spec.plan and node.contact.stewardship.may_announce and self._is_entered:
                 try:
-                    await self.undo(", which made the loss diverge")
+                    if checked is not (spec := node.spec):
+                        await self._repeat_withdrawals(spec)
+                        checked = spec
+                    if spec is node.spec and self._is_ruined(self._snapshot()):
+                        await self.undo(plan_hash(spec), ", which made the loss diverge")
                 except GossamerError as error:
-                    log.warning("cannot undo the change of plan", why=error.what, fix=error.fix)
-                return
+                    log.warning("cannot change the plan", why=error.what, fix=error.fix)
+                    await trio.sleep(RETRY_S)
             await trio.sleep(POLL_S)
 
-    async def _repeat_withdrawals(self, snapshot: Callable[[], NodeStatus]) -> bool:
-        """Of two stewards that withdraw text at once, only one's plan wins. Return whether the other's is made good."""
-        if not self._lost:
-            return False
-        request, now_s = ChangeRequest(repeated=self._lost), self._node.runtime.wall_time_s()
-        try:
-            with self._home.translate_errors():
-                plan = await in_thread(plan_change, self._home, snapshot(), request, self._config, now_s)
-                await self.change(plan.after, plan.done, snapshot)
-        except GossamerError as error:
-            log.info("a withdrawal is not yet part of the run's plan", why=error.what, fix=error.fix)
-            await trio.sleep(RETRY_S)
-            return False
-        return True
-
-    @cached_property
-    def _lost(self) -> tuple[WithdrawalSpec, ...]:
-        spec = self._node.spec
-        known = (each for past in stored_plans(self._home, spec) for each in past.spec.withdrawals or ())
-        return tuple(
+    async def _repeat_withdrawals(self, spec: RunSpec) -> None:
+        """Of two stewards that withdraw text at once, only one's plan wins."""
+        home, now_s = self._context.home, self._node.runtime.wall_time_s()
+        known = (each for plan in own_plans(home, spec).values() for each in plan.withdrawals or ())
+        lost = tuple(
             each for each in dict.fromkeys(withdrawing(known)) if each not in (spec.withdrawals or ())
         )
+        if lost and (status := self._snapshot()).phase != "finished":
+            request = ChangeRequest(repeated=lost)
+            with home.translate_errors():
+                plan = await in_thread(plan_change, home, status, request, self._context.config, now_s)
+            await self.change(plan.changes, plan.after, plan.done)
 
     def _is_ruined(self, status: NodeStatus) -> bool:
-        """Return whether a loss spike needs repair, and the last good weights are those from before the change."""
-        spikes, rollback = self._node.mode.provenance("live").curve.spikes, status.rollback
-        if tries_higher_rate(self._node.spec) and self._node.losses.risen_steps >= RUINED_STEPS:
-            return spikes.good_until <= EARLY_MERGES and status.phase != "finished"
-        if rollback is None or rollback.last_height or status.phase == "finished":
+        """Return whether the loss has diverged, and the last good weights are those from before the change."""
+        node, spikes = self._node, self._node.mode.provenance("live").curve.spikes
+        assert node.spec.plan
+        change, rollback = own_changes(node.spec)[-1], status.rollback
+        if node.spec.is_undoing or rollback is None or status.phase == "finished":
             return False
-        if changes_of(self._node.spec)[-1].undoes or not 0 <= spikes.good_until <= EARLY_MERGES:
+        if rollback.last_height > change.merges or spikes.good_until > change.merges + EARLY_MERGES:
             return False
-        is_repairable = any(each.height in spikes.good_heights for each in rollback.merges)
-        has_stopped = any(each.startswith(AWAITS_UNDO) for each in status.problems)
-        return has_stopped or (spikes.has_diverged and not is_repairable)
+        if node.spec.plan.tries_rate and node.losses.risen_steps >= RUINED_STEPS:
+            return True
+        is_repairable = any(change.merges < each.height in spikes.good_heights for each in rollback.merges)
+        return node.awaits_undo or (spikes.has_diverged and not is_repairable)

@@ -29,6 +29,7 @@ from gossamer.node.result.interim import Interim
 from gossamer.node.result.report import interim_result, run_result
 from gossamer.node.result.storage import MEASUREMENTS_FILE, Measurements
 from gossamer.node.result.votes import Vote
+from gossamer.node.rules.plans import rank_of
 from gossamer.node.status import NodeStatus
 from gossamer.training.chat.examples import Answered
 from gossamer.training.inner.document_losses import DocumentLosses
@@ -180,7 +181,7 @@ class ResultRecorder:
             if spec.starts_after_base
             else None
         )
-        start = base if spec.follows else await self._losses_before(request, self._node.mode.initial_weights)
+        start = base if rank_of(spec) else await self._losses_before(request, self._node.mode.initial_weights)
         comparison = compare_in_run(spec, base, start, after, self._model.facts.base_precision)
         self.measurements = self.measurements.with_comparison(weights.hash.hex(), comparison)
         await self._write(MEASUREMENTS_FILE, self.measurements)

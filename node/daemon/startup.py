@@ -27,6 +27,7 @@ from gossamer.node.data_text import model_text
 from gossamer.node.history.earlier_plans import EarlierPlans
 from gossamer.node.history.run_history import RunHistory
 from gossamer.node.params import Params
+from gossamer.node.rules.plans import changes_of
 from gossamer.node.status import EMPTY_STATUS, NodeStatus
 from gossamer.p2p.identity.swarm_key import SwarmKey, Ticket
 from gossamer.p2p.transport import PeerId, Transport
@@ -61,7 +62,7 @@ class Startup:
         self.scope = trio.CancelScope()
         """Encloses the startup. A stop request cancels it."""
         self.is_stopping: Callable[[], bool] = lambda: self.scope.cancel_called
-        self.handed_over = self.is_following = False
+        self.handed_over = self.is_following = self.is_over = False
         self.handlers: dict[str, Handler] = {
             **dict.fromkeys(METHODS, self.decline),
             "status": self.status,
@@ -80,7 +81,7 @@ class Startup:
         return self.run_id if self.spec is None else first_run_id(self.spec)
 
     def follow_plan(self) -> None:
-        """End the startup, because the run has a successor."""
+        """End the startup, because it is for an outdated plan."""
         self.is_following = not self.is_stopping()
         self.scope.cancel()
 
@@ -91,6 +92,7 @@ class Startup:
         async def invite(request: MakeInvite) -> dict[str, Any]:
             return self._with_options(await handlers["invite"](request))
 
+        self.is_over = True
         self.handlers.clear()
         self.handlers.update({**handlers, "status": status, "invite": invite, "dashboard": self.dashboard})
 
@@ -126,7 +128,7 @@ class Startup:
             bytes_received=0 if traffic is None else traffic.bytes_received,
             refusals={} if traffic is None else dict(traffic.connections_refused),
         )
-        if spec is not None and spec.follows:
+        if spec is not None and changes_of(spec):
             history = RunHistory()
             history.plans = EarlierPlans.of(spec)
             status = history.whole(status)

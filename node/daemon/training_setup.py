@@ -25,6 +25,7 @@ from gossamer.node.base.base import files_ref, start_ref, weights_ref
 from gossamer.node.base.base_location import remember_base
 from gossamer.node.base.base_source import BaseSource
 from gossamer.node.base.footprints import keeping_footprint
+from gossamer.node.changes.entering import enter_plan
 from gossamer.node.compute import Compute
 from gossamer.node.daemon.context import AGENT, DaemonContext, book_with
 from gossamer.node.daemon.join_costs import is_first_join, log_costs, log_costs_without_trainer
@@ -48,7 +49,9 @@ from gossamer.node.model.one_byte_result import subspace_ref
 from gossamer.node.model.service import ModelService
 from gossamer.node.node import LATE_S_MAX
 from gossamer.node.peers.contact import parse_bootstrap
+from gossamer.node.rules.plans import holds_out_alike
 from gossamer.node.runs.subspace_files import own_subspace
+from gossamer.node.shared_data.location import FOLDER as DATA_FOLDER
 from gossamer.node.shared_data.origins import origin_of
 from gossamer.node.shared_data.pairs import obtain_pairs
 from gossamer.node.shared_data.source import DataSource, names_data_set, warn_of_unused_setting
@@ -80,7 +83,7 @@ from gossamer.training.one_byte.learner import OneByteLearner, build_one_byte_ta
 from gossamer.training.one_byte.subspace import Subspace, adapted_layers
 from gossamer.training.outer.state import outer_optimizer_of
 from gossamer.training.privacy.ledger import Ledger
-from gossamer.training.spec.run_spec import canonical_bytes, run_id
+from gossamer.training.spec.run_spec import RunSpec, canonical_bytes, run_id
 
 HOLDERS_KNOWN_MAX = 16
 
@@ -93,6 +96,7 @@ class Training:
     learner: BuiltinHandle | ProgramHandle | OneByteLearner | AdapterLearner
     model: ModelAccess
     launcher: TrainerLauncher | None = None
+    prepare_plan: Callable[[RunSpec], Awaitable[None]] | None = None
 
 
 @asynccontextmanager
@@ -185,7 +189,21 @@ class TrainerLauncher:
         context, spec = self._context, self._context.spec
         self.trainer = BuiltinHandle(spec, layout, compute, context.home.run_folder(run_id(spec)))
         self._model = TrainersModel(self.trainer, facts_without_model(spec, layout), self._unloaded)
-        return Training(self.trainer, self._model, self if context.config.train else None)
+        return Training(self.trainer, self._model, self if context.config.train else None, self.prepare_plan)
+
+    async def prepare_plan(self, plan: RunSpec) -> None:
+        """Implements ``Plans.prepare``."""
+        context, source = self._context, self._source
+        self.close()
+        with context.home.translate_errors():
+            await trio.to_thread.run_sync(enter_plan, context.home, plan)
+            source.store.forget_files(DATA_FOLDER)
+            context.startup.spec = plan
+            source.providers.follower = _follower(context)
+            if plan.pairs:
+                await obtain_pairs(context.home, plan.pairs, source.store, source.providers)
+            for download_data in await _find_shared_data(context, source) if context.config.train else ():
+                await download_data()
 
     async def _on_built(self, built: Built) -> None:
         """Take over what only a trainer can tell about the model and the data, unless it is known."""
@@ -301,7 +319,8 @@ async def _find_shared_data(context: DaemonContext, base: BaseSource) -> list[Ca
     """Obtain the listings of the run's shared data, and return the calls that download the files."""
     downloads: list[Callable[[], Awaitable[None]]] = []
     for number, (shared, _) in enumerate(context.spec.shared_sources):
-        own = origin_of(context.home, shared) if number else context.config.data_path
+        is_first = not number and holds_out_alike(context.spec)
+        own = context.config.data_path if is_first else origin_of(context.home, shared)
         if shared.streamed:  # The trainer downloads what it reads.
             if own and not names_data_set(own, shared):
                 warn_of_unused_setting(own)
@@ -435,6 +454,13 @@ def _one_byte_task_of(context: DaemonContext, pretrained: Pretrained | None) -> 
     )
 
 
+def _follower(context: DaemonContext) -> PlanFollower:
+    startup = context.startup
+    return PlanFollower(
+        context.spec, context.disk, context.identity, startup.follow_plan, lambda: not startup.is_over
+    )
+
+
 async def _holders(context: DaemonContext) -> BaseProviders:
     given = parse_bootstrap(context.bootstrap, context.limits)
     book = await book_with(given, context.disk, context.identity.peer, context.limits)
@@ -450,5 +476,5 @@ async def _holders(context: DaemonContext) -> BaseProviders:
         limits=context.limits,
         limiter=limiter,
         is_slow=bool(context.spec.one_byte and context.spec.lora),
-        follower=PlanFollower(context.spec, context.disk, context.identity, context.startup.follow_plan),
+        follower=_follower(context),
     )

@@ -2,6 +2,7 @@
 
 import structlog
 import trio
+from msgspec import UNSET
 
 from gossamer.common.background import in_thread
 from gossamer.common.errors import GossamerError
@@ -24,13 +25,19 @@ log = structlog.get_logger()
 
 async def keep_withdrawals(home: Home, node: Node[Mode]) -> None:
     """Training does not need the fingerprints, so this waits in the background for a member that has them."""
-    spec, pause_s = node.spec, RETRY_S_MIN
-    while spec.withdrawals:
+    plans, searched, pause_s = node.mode.plans(), None, RETRY_S_MIN
+    while plans:
+        while not (plans.is_entered and node.spec.withdrawals not in (UNSET, searched)):
+            pause_s = RETRY_S_MIN
+            await node.changed.wait()
+        spec, entries = node.spec, node.spec.withdrawals or ()
         try:
             with home.translate_errors():
-                remember(home.runs_folder, spec.withdrawals)
-                if all([await _obtain(home, node, each) for each in spec.withdrawals if each.size_bytes]):
-                    return await in_thread(delete_copies, home, spec)
+                remember(home.runs_folder, entries)
+                if all([await _obtain(home, node, each) for each in entries if each.size_bytes]):
+                    await in_thread(delete_copies, home, spec)
+                    searched = entries
+                    continue
         except (GossamerError, OSError) as error:
             log.info("the home is not yet searched for withdrawn text", why=str(error))
         await trio.sleep(pause_s := min(2 * pause_s, RETRY_S_MAX))

@@ -76,7 +76,7 @@ class BaseProviders:
         rng: random.Random | None = None,
     ) -> None:
         """With ``is_slow``, ``fetch`` also works at a few kilobytes per second."""
-        self._follower = follower
+        self.follower = follower
         self._is_slow = is_slow
         self._transport = transport
         self._seeds = seeds
@@ -102,7 +102,7 @@ class BaseProviders:
     @property
     def waits_for(self) -> str:
         """After a change of plan, who is sure to have what is new. Otherwise it is empty."""
-        if not (self._follower and (spec := self._follower.spec).follows):
+        if not (self.follower and changes_of(spec := self.follower.spec)):
             return ""
         steward = changes_of(spec)[-1].by or ""
         name = next((each.name for each in credit_before(spec) if each.peer == steward), "")
@@ -147,13 +147,15 @@ class BaseProviders:
                     nursery.start_soon(connect_one, info)
 
     async def _greet(self, peer: PeerId) -> None:
-        first = first_run_id(self._follower.spec) if self._follower else b""
+        first = first_run_id(self.follower.spec) if self.follower else b""
         try:
             await send_hello(self._transport, peer, self._run, self._agent, limits=self._limits, first=first)
         except CallRefused as refused:
-            if refused.code == OTHER_PLAN and self._follower:
-                await self._follower.ask(self._transport, peer, self._limits.call_timeout_s)
+            if refused.code == OTHER_PLAN and self.follower:
+                await self.follower.ask(self._transport, peer, self._limits.call_timeout_s)
             raise
+        if self.follower:  # What this node is fetching may have been withdrawn.
+            await self.follower.ask(self._transport, peer, self._limits.call_timeout_s)
 
     async def _members_known_to(self, peers: Iterable[PeerId]) -> Collection[PeerInfo]:
         infos: dict[PeerId, PeerInfo] = {}

@@ -19,6 +19,7 @@ from gossamer.common.errors import GossamerError
 from gossamer.common.formatting import duration
 from gossamer.gossip.membership.messages import FINISH_IN_S_MAX, Heartbeat
 from gossamer.gossip.membership.states import STUCK
+from gossamer.gossip.merge.rules.blob_sizes import MergeRules
 from gossamer.gossip.stewards.messages import EndRun, LimitPace
 from gossamer.gossip.stewards.stewardship import Stewardship
 from gossamer.gossip.stored_file import JSON, StoredFile
@@ -60,9 +61,9 @@ class EndRequests(Protocol):
 class DecidedEnd:
     """Implements ``EndRequests`` with the stewards' decisions, which are stored and passed on elsewhere."""
 
-    def __init__(self, stewardship: Stewardship, points: int) -> None:
+    def __init__(self, stewardship: Stewardship, rules: MergeRules) -> None:
         self._stewardship = stewardship
-        self._points = points
+        self._rules = rules
 
     async def restore(self) -> None: ...
     async def save(self) -> None: ...
@@ -77,7 +78,8 @@ class DecidedEnd:
         """The earlier deadline may have taken the schedule beyond the limit on its pace, where it would be stuck."""
         known = self._stewardship.known
         if known.end and (limit := known.latest(LimitPace)):
-            point = min(self._points, self._stewardship.point_max(self._points, SAME_DEADLINE_S))
+            points = self._rules.last_point
+            point = min(points, self._stewardship.point_max(points, SAME_DEADLINE_S))
             self._stewardship.decide(replace(limit.choice, point=int(point)))
 
     def heartbeat(self, beat: Heartbeat) -> Heartbeat:

@@ -66,10 +66,11 @@ async def keep_trainer_running(mode: Supervised, launcher: Launcher, load: Load)
         if isinstance(failure, NonFiniteGradients) and last_undoable(mode.node.spec):
             mode.trainer_problem = f"{AWAITS_UNDO}. Otherwise: {failure.fix}"
             log.warning("problem", text=mode.trainer_problem, why=failure.why)
-            await (
-                trio.sleep_forever()
-            )  # A node that has exited could neither undo the change nor follow that.
-        if restarts > RESTARTS_MAX or isinstance(failure, NonFiniteGradients):
+            await _wait_for_another_plan(mode)
+            restarts = 1
+        elif isinstance(failure, NonFiniteGradients):
+            raise failure
+        if restarts > RESTARTS_MAX:
             raise failure
         start = "the last merge" if isinstance(failure, WrongPath) else "its checkpoint"
         mode.trainer_problem = f"{failure.what}; restarting the trainer from {start}"
@@ -84,6 +85,14 @@ async def keep_trainer_running(mode: Supervised, launcher: Launcher, load: Load)
             mode.trainer_problem = ""
             log.info("the trainer was restarted", step=mode.node.step, brief=True)
             failure = await launcher.wait_ended()
+
+
+async def _wait_for_another_plan(mode: Supervised) -> None:
+    """A node that has exited could neither undo the change nor follow that."""
+    ruinous, mode.node.awaits_undo = mode.trainer.spec, True
+    while mode.trainer.spec is ruinous:
+        await mode.node.changed.wait()
+    mode.node.awaits_undo = False
 
 
 async def _resume_after_pause(mode: Supervised, launcher: Launcher, load: Load) -> None:

@@ -32,7 +32,7 @@ def merges_in_run(
     if traffic and budget.run_s:
         rate = traffic.merge_bytes_per_s(budget.run_s, spec.train.steps / budget.run_s)
         interval_s = max(interval_s, 2 * merge_traffic(shape) / rate)
-    return min(shape.rules.points, budget.run_s / interval_s) if interval_s else shape.rules.points
+    return min(shape.rules.last_point, budget.run_s / interval_s) if interval_s else shape.rules.last_point
 
 
 @dataclass(frozen=True, slots=True)

@@ -43,14 +43,20 @@ class LossCurve(Points):
 
 
 def losses_in(status: NodeStatus) -> Iterator[tuple[str, int, float]]:
-    """Yield the peer id, step and training loss of the node and of its live members.
+    """Yield the peer id, the run's step and the training loss of each member that trains.
 
-    Steps beyond the planned ones are left out, so that no member can extend the step axis of a run that has a length.
+    Users' own programs have no common step, so theirs is used. No member can extend the axis of a run with a length.
     """
-    reports = [(status.peer, status.step, status.loss)]
-    reports += [(peer.peer, peer.step, peer.loss) for peer in status.peers if peer.state == "alive"]
-    for peer, step, loss in reports:
-        if loss is not None and (status.is_custom or step <= status.steps_total):
+    reports = [] if status.pause else [(status.peer, status.step, status.loss)]
+    reports += [
+        (each.peer, each.step, each.loss) for each in status.peers if each.state == "alive" and not each.phase
+    ]
+    for peer, own_step, loss in reports:
+        # A run that was cut short jumps to its last step.
+        step = own_step if status.run_step is None else status.run_step
+        if loss is not None and (
+            status.is_custom or step < status.steps_total or own_step == status.steps_total
+        ):
             yield peer, step, loss
 
 

@@ -17,7 +17,14 @@ from gossamer.node.history.earlier_plans import EarlierPlans
 from gossamer.node.history.loss_curves import LossCurve, add_loss, losses_in
 from gossamer.node.history.tally import MEMBERS_MAX, MemberTally, MergeCounter
 from gossamer.node.rules.weighting import weighting_of
-from gossamer.node.status import Contributions, MemberContribution, NodeStatus, OwnReading, PlanChange
+from gossamer.node.status import (
+    Contributions,
+    DataReading,
+    MemberContribution,
+    NodeStatus,
+    OwnReading,
+    PlanChange,
+)
 from gossamer.training.spec.run_spec import RunSpec
 from gossamer.training.spec.schedules import Schedule
 
@@ -66,7 +73,7 @@ class RunHistory(msgspec.Struct, dict=True):
 
     @property
     def whole_curves(self) -> dict[str, LossCurve]:
-        return self.plans.whole_curves(self.curves) if self.plans.marks else self.curves
+        return self.plans.whole_curves(self.curves) if self.plans.changes else self.curves
 
     def whole(self, status: NodeStatus) -> NodeStatus:
         """Return the ``status`` of the present plan as that of the whole run, with the contributions."""
@@ -79,10 +86,17 @@ class RunHistory(msgspec.Struct, dict=True):
                 for peer, member in zip(peers, counted, strict=True)
             ]
         status = replace(status, contributions=contributions, peers=peers)
+        if plans.spec and plans.spec.plan:
+            status = replace(status, reading=status.reading and self._whole_reading(status, status.reading))
+        if changes := self.changes():
+            status = replace(status, changes=changes, change_marks=[each.step for each in changes])
+            status = replace(
+                status, changed_at=changes[-1].step / max(1, plans.last_step + status.steps_total)
+            )
         if not plans.changes:
             return status
-        before, reading = plans.changes[-1].step, status.reading
-        if reading:
+        before, reading = plans.last_step, status.reading
+        if reading and not (plans.spec and plans.spec.plan):
             most = reading.epochs_max and reading.epochs_max + plans.epochs
             reading = replace(reading, epochs=reading.epochs + plans.epochs, epochs_max=most)
         return replace(
@@ -94,15 +108,28 @@ class RunHistory(msgspec.Struct, dict=True):
             reading=reading,
             curve=plans.whole_held_out(status.curve),
             loss_at_start=plans.loss_at_start,
-            changed_at=before / max(1, before + status.steps_total),
-            changes=self.changes(),
-            change_marks=plans.marks,
         )
+
+    def _whole_reading(self, status: NodeStatus, reading: DataReading) -> DataReading:
+        """A limit on the epochs is for the steps of the present plan."""
+        assert self.plans.spec
+        epochs, first = self._trained_epochs() or reading.epochs, self.plans.spec.first_step
+        left = min(1.0, max(0, status.steps_total - status.progress) / max(1, status.steps_total - first))
+        return replace(
+            reading, epochs=epochs, epochs_max=reading.epochs_max and epochs + left * reading.epochs_max
+        )
+
+    def _trained_epochs(self, height: int | None = None) -> float | None:
+        """After a change of plan, the place in the data no longer says how much the model has read."""
+        if not ((spec := self.plans.spec) and spec.plan and spec.shared_data and self.data_tokens):
+            return None
+        members = {*self.counter.current.members, *self.plans.members}
+        return sum(self.credited_tokens_of(peer, height) or 0 for peer in members) / self.data_tokens
 
     def changes(self) -> list[PlanChange]:
         return [
             PlanChange(each.step, each.at, self.label(each.by) if each.by else "a steward", each.what)
-            for each in self.plans.changes
+            for each in self.plans.all_changes
         ]
 
     def observe(self, status: NodeStatus) -> None:
@@ -114,6 +141,8 @@ class RunHistory(msgspec.Struct, dict=True):
             self.progress *= self.is_finished is not True
             self.is_finished = msgspec.UNSET
         self.progress = max(self.progress, status.run_step or 0)
+        if self.progress >= status.steps_total > (status.run_step or 0):  # A change has shortened the run.
+            self.progress = status.run_step or 0
         if status.reading is not None:
             # A restarted node has no heartbeats of the members that have left, so it would omit what they read.
             known = self.epochs if self.data_tokens == status.reading.tokens else None
@@ -230,7 +259,7 @@ class RunHistory(msgspec.Struct, dict=True):
             tokens=(tokens or 0) + earlier.tokens or tokens,
             merges=counted.merges + earlier.merges,
             share=self.share_of(peer, height),
-            epochs=None if epochs is None else epochs + self.plans.epochs,
+            epochs=self._trained_epochs(height) or (None if epochs is None else epochs + self.plans.epochs),
         )
 
     def contributions(self, height: int | None = None) -> Contributions | None:

@@ -46,7 +46,7 @@ def training_record(
         tokens=tokens,
         earlier_plans=plans.tokens,
         changes=[each.text for each in history.changes()],
-        change_marks=[*plans.marks],
+        change_marks=[each.step for each in plans.all_changes],
         rollbacks=[each for each in tally.rollbacks if height is None or each[0] <= height],
         earlier=earlier,
         credited=summed([*plans.members.values(), *members_in(history, height)]),

@@ -22,7 +22,7 @@ from gossamer.node.model.requests import WriteExport
 from gossamer.node.model.weights import Provenance
 from gossamer.node.result.report import run_result
 from gossamer.node.result.storage import Measurements
-from gossamer.node.rules.plans import first_plan, has_withdrawn_text
+from gossamer.node.rules.plans import first_plan, has_withdrawn_text, rank_of
 from gossamer.node.runs.lineage import exported_history, private_runs_through, stated_sources
 from gossamer.node.status import RunResult
 from gossamer.training.inner.tasks import Task
@@ -170,7 +170,7 @@ def _card(
         merge=None if merge is None else merge.height,
         record=record,
         plain_completions=plain_completions,
-        private_runs=private_runs_through(spec, (spec.follows and spec.earlier) or record.earlier),
+        private_runs=private_runs_through(spec, (rank_of(spec) and spec.earlier) or record.earlier),
     )
     return private_card(card, spec.privacy.epsilon) if spec.privacy else card
 

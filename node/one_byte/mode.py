@@ -7,7 +7,6 @@ applied on every node. There is no consensus: nodes that hold the same batches h
 
 from collections.abc import Sequence
 from functools import partial
-from typing import NoReturn
 
 import structlog
 import trio
@@ -125,6 +124,9 @@ class OneByteMode:
     async def supervise(self, launcher: Launcher) -> None:
         pass
 
+    def plans(self) -> None:
+        return None
+
     def programs(self) -> Programs | None:
         return None
 
@@ -152,9 +154,6 @@ class OneByteMode:
 
     async def merge_now(self, timeout_s: float) -> MergeReport:
         raise _nothing_to_merge()
-
-    async def hold_merges(self) -> NoReturn:
-        raise GossamerError("the plan of a one-byte run cannot change")
 
     async def vote_rollback(self, height: int | None) -> None:
         raise _nothing_to_merge()

@@ -42,13 +42,14 @@ from gossamer.gossip.reputation import PeerReputation
 from gossamer.gossip.stewards.stewardship import Stewardship
 from gossamer.node.home.traffic_count import Allowance, DayTraffic
 from gossamer.node.peers.heartbeat_fields import is_allowed_in
-from gossamer.node.rules.following import later_plan, no_decisions
+from gossamer.node.rules.following import decided_plan, later_run, no_decisions, with_length_of
+from gossamer.node.rules.plans import first_plan
 from gossamer.node.runtime import ContactOptions
 from gossamer.p2p.circuits import split_circuit
 from gossamer.p2p.identity.advert import ABOUT_CHARS_MAX, ADDRESSES_MAX, Advert, AdvertClaim, sign_advert
 from gossamer.p2p.identity.keys import Signer
 from gossamer.p2p.transport import PeerDown, PeerEvent, PeerId, PeerInfo, PeerUp, Transport
-from gossamer.training.spec.run_spec import RunSpec, canonical_bytes, first_run_id, run_id
+from gossamer.training.spec.run_spec import RunSpec, canonical_bytes, first_run_id, run_bytes, run_id
 
 OUT_OF_REACH_S = 30.0
 """Report a problem after this long without a connection to any member that is known to be alive."""
@@ -101,11 +102,13 @@ class Contact:
     ) -> None:
         """Raises GossamerError if the options ask to advertise a private swarm."""
         self.spec = spec
+        """The plan in force, as far as it is known."""
+        self.on_plan: Callable[[], None] = lambda: None
         self._membership = membership or Membership()
         incarnation, pace = self._membership.incarnation, self._membership.pace
         self.run_id, self.first_run_id = run_id(spec), first_run_id(spec)
         self.is_following = False
-        """True if its owner stops only to follow a change of plan."""
+        """True if its owner stops only to enter the run that a ``ChangePlan`` has founded."""
         self.limits = limits = options.limits
         self.local = signer.peer
         self.signer = signer
@@ -134,6 +137,7 @@ class Contact:
             rng=rng,
         )
         self.stewardship = Stewardship(self.swarm, disk, no_decisions(spec), wall_time_s=wall_time_s)
+        self.stewardship.on_plan = self._use_plan
         self.swarm.is_steward = self.registers.is_steward = lambda peer: (
             peer in self.stewardship.known.stewards
         )
@@ -141,12 +145,12 @@ class Contact:
             self.swarm,
             book=self.book,
             registers=self.registers,
-            spec=canonical_bytes(spec),
+            spec=run_bytes(spec),
             agent=options.agent,
             bootstrap=options.bootstrap,
             inbound_transient_max=INBOUND_TRANSIENT_MAX if options.dht else 0,
             capacity=capacity_of(spec, limits),
-            first_spec=spec.follows.first if spec.follows else b"",
+            first_spec=canonical_bytes(first_plan(spec)) * (self.first_run_id != self.run_id),
             on_other_plan=self.stewardship.exchange,
         )
         self.reachability = Reachability(self.swarm, connections=self.connections, book=self.book)
@@ -171,10 +175,18 @@ class Contact:
         await self.book.load()
         await self.stewardship.load()
 
-    def follow_plan(self, owner: LocalPeer) -> None:
-        """Stop ``owner`` if a change of plan is stored, now or later."""
-        self.stewardship.on_saved = partial(self.follow_plan, owner)
-        if later_plan(self.spec, self.stewardship.saved) and not owner.is_stopping:
+    def _use_plan(self) -> None:
+        """The schedule follows the decision at once, because a record may name it before its spec has arrived."""
+        known = self.stewardship.known
+        assert known.plan
+        if (plan := decided_plan(self.spec, known) or with_length_of(self.spec, known.plan)) is not self.spec:
+            self.spec = plan
+            self.on_plan()
+
+    def follow_run(self, owner: LocalPeer) -> None:
+        """Stop ``owner`` if a ``ChangePlan`` is stored, now or later."""
+        self.stewardship.on_saved = partial(self.follow_run, owner)
+        if later_run(self.spec, self.stewardship.saved) and not owner.is_stopping:
             log.info("the plan has changed, so this node moves to the next run", brief=True)
             owner.stop()
             self.is_following = True

@@ -28,7 +28,7 @@ class Rendezvous:
         await self.contact.load()
         async with trio.open_nursery() as nursery:
             self.contact.start(nursery)
-            self.contact.follow_plan(self)
+            self.contact.follow_run(self)
             await self._stopping.wait()
             await self.contact.book.save()
             nursery.cancel_scope.cancel()

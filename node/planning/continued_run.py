@@ -49,7 +49,7 @@ from gossamer.training.spec.card import CardSpec
 from gossamer.training.spec.earlier import EarlierSpec
 from gossamer.training.spec.models import HuggingFaceSpec
 from gossamer.training.spec.pretraining import is_pretraining
-from gossamer.training.spec.run_spec import RunSpec
+from gossamer.training.spec.run_spec import RunSpec, own_part
 from gossamer.training.spec.sections import JsonlDataSpec, StdlibDataSpec, TextDataSpec, with_learning_rate
 from gossamer.training.tokens.run_rules import may_shard, with_run_rules
 
@@ -94,7 +94,7 @@ def plan_continued_run(
     ``trained`` describes the weights that the new run starts from.
     """
     if past.spec.privacy:
-        return _plan_private(home, past, with_earlier(past.spec, trained), request, config, doing)
+        return _plan_private(home, past, with_earlier(own_part(past.spec), trained), request, config, doing)
     keeps_data = past.spec.shared_data is not None and request.data is None
     has_same_data = keeps_data or _is_own_data_of(home, past, request.data)
     earlier = with_rate_in_force(past)

@@ -25,7 +25,7 @@ def as_requested(home: Home, request: RunRequest, spec: RunSpec) -> RunSpec:
 
 def as_continued(home: Home, spec: RunSpec) -> RunSpec:
     """Whoever continues a run founds the new one. Its other stewards stay only if that is one of them."""
-    spec = replace(spec, follows=UNSET)
+    spec = replace(spec, follows=UNSET, plan=UNSET)
     if not (is_for_strangers(spec) and spec.schedule.preset == "adaptive"):
         return with_founder(home, spec)
     founder = founder_of(home)

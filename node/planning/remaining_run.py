@@ -23,14 +23,16 @@ def remaining_spec(past: StoredRun, done: int, trained: EarlierSpec, request: Ru
 
 def rest_of(past: StoredRun, done: int) -> RunSpec:
     """Like ``remaining_spec``, for members that keep their optimizers, and so need no second warm-up."""
-    spec, warmup_steps = _from_step(past, done), max(0, past.spec.optimizer.warmup_steps - done)
+    spec = _from_step(past, done)
+    warmup_steps = max(0, spec.optimizer.warmup_steps - max(0, done - past.spec.first_step))
     return with_warmup_for(
         replace(spec, optimizer=replace(spec.optimizer, warmup_steps=warmup_steps)), spec.train.steps
     )
 
 
 def _from_step(past: StoredRun, done: int) -> RunSpec:
-    spec, total = with_rate_in_force(past), past.spec.train.steps
+    spec, done = with_rate_in_force(past), max(0, done - past.spec.first_step)
+    total = spec.train.steps
     if done >= spec.train.steps:
         raise GossamerError(
             f"the run {spec.name} has no steps left", why="it has finished", fix="leave out --remaining"

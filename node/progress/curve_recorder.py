@@ -22,10 +22,12 @@ from gossamer.gossip.notifier import ChangeNotifier
 from gossamer.node.curve.history import BestMerge, Curve, Measurement
 from gossamer.node.curve.measuring import TimeBudget, is_point_due, is_point_urgent, measurement_of
 from gossamer.node.curve.seen_merges import SeenMerges
+from gossamer.node.curve.spikes import SpikeWatch
 from gossamer.node.curve.storage import best_of, read_best, read_curve, write_best, write_curve
 from gossamer.node.estimates.write_budget import WriteBudget
 from gossamer.node.estimates.write_sizes import best_merge_writes
 from gossamer.node.home.folder import runtime_fix_for
+from gossamer.node.rules.plans import changed_mixture
 from gossamer.node.runtime import Runtime
 from gossamer.node.status import MergeReport
 from gossamer.node.trainer.evaluator import Evaluator
@@ -271,6 +273,11 @@ class CurveRecorder:
         """Choose the sample. If it or the base model's precision has changed, start a new curve from the best merge."""
         precision = self._trainer.base_precision or self.curve.precision
         is_sampled = self._sample is not None and self._sampled_from == self._trainer.held_out_digest
+        if (mixture := changed_mixture(self._trainer.spec)) != self.curve.mixture:
+            # On other data, another merge may be the best. The earlier points are still the run's history.
+            old, is_sampled = self.curve, False
+            spikes = SpikeWatch(rollback_height=old.spikes.rollback_height)
+            self.curve = Curve(mixture=mixture, points=old.points, spikes=spikes)
         if (is_sampled and precision == self.curve.precision) or not self._evaluator:
             return
         sample = self._sample = await self._evaluator.sample()
@@ -280,11 +287,15 @@ class CurveRecorder:
             sample_size=sample.size,
             sample_share=sample.share,
             precision=precision,
+            mixture=old.mixture,
             stopped_early=old.stopped_early,
             stopped_on_request=old.stopped_on_request,
         )
-        if old.sample == new.sample and old.precision in ("", precision):
-            self.curve = replace(old, precision=precision, sample_share=sample.share)
+        if old.sample in ("", new.sample) and old.precision in ("", precision):
+            facts = {
+                name: getattr(new, name) for name in ("sample", "sample_size", "sample_share", "precision")
+            }
+            self.curve = replace(old, **facts)
             return
         if old.points:
             changed = "the base model's precision" if old.sample == new.sample else "the held-out data"

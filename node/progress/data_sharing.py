@@ -79,7 +79,7 @@ class DataSharing:
         self._epochs_allowed = epochs_allowed
         self._contact = contact
         self._reader = reader
-        self.digest = reader.digest
+        self.digest, self._spec = reader.digest, spec
         self._steps = train.steps
         self._batch = StepPlan.of(train).sequences
         self.step_share = 1.0
@@ -89,6 +89,9 @@ class DataSharing:
 
         It starts at random, so that small members do not all train before the same merge and outvote the others.
         """
+
+    def is_for(self, reader: SharedReader, spec: RunSpec) -> bool:
+        return reader.digest == self.digest and spec is self._spec
 
     def claim(self) -> DataClaim:
         return _claim_of(self._reader)

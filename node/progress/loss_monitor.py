@@ -2,6 +2,7 @@
 
 import math
 
+from gossamer.node.rules.plans import last_undoable
 from gossamer.training.spec.models import GptSpec, MlpSpec
 from gossamer.training.spec.run_spec import RunSpec
 from gossamer.training.spec.sections import OneByteSpec
@@ -121,7 +122,7 @@ def merged_problem(spec: RunSpec, merged: float | None, at_start: float | None) 
 
 
 def advice(spec: RunSpec, change: str) -> str:
-    if spec.follows and change == "lower":
+    if last_undoable(spec) and change == "lower":
         return "If the last change of plan caused this, a steward can return: gossamer train change --undo"
     one_byte = isinstance(spec.one_byte, OneByteSpec)
     rate = "step_size under [one_byte]" if one_byte else "learning_rate under [optimizer]"

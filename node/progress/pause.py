@@ -103,6 +103,7 @@ class Pause:
         """Whether a demand has applied since the user's last command."""
         self.overridden: set[YieldsTo] = set()
         """The demands that have lasted since a ``resume``."""
+        self._is_held_for_plan = False
         self.is_wanted = False
         self.is_active = False
         """True from the last step before a pause until a new trainer is ready. Heartbeats announce it."""
@@ -156,6 +157,11 @@ class Pause:
             self._update()
             self._requested.notify()
 
+    def hold_for_plan(self, is_held: bool) -> None:
+        """Pause while the node obtains what another plan needs. The next trainer then has that plan."""
+        self._is_held_for_plan = is_held
+        self._update()
+
     def _demand(self) -> YieldsTo | None:
         return next((each for each in self._demands if each not in self.overridden), None)
 
@@ -197,7 +203,7 @@ class Pause:
 
     def _update(self) -> None:
         now_s = self._runtime.wall_time_s()
-        yields = self._demand() is not None
+        yields = self._demand() is not None or self._is_held_for_plan
         self._has_yielded |= yields
         is_wanted = yields or now_s < self._paused_until_s() or self._is_off_hours(now_s)
         if is_wanted != self.is_wanted:
@@ -228,6 +234,8 @@ class Pause:
         stage: PauseStage = "paused" if self.has_freed_device else "pausing"
         now_s = self._runtime.wall_time_s()
         is_held = now_s < self._paused_until_s()
+        if self._is_held_for_plan and not (is_held or self._is_off_hours(now_s)):
+            return PauseStatus(stage=stage, cause="plan")
         if (demand := self._demand()) and not (is_held or self._is_off_hours(now_s)):
             return PauseStatus(stage=stage, yields_to=demand, reason=self._demands[demand])
         is_scheduled = self._hours and not is_held

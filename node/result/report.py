@@ -7,7 +7,7 @@ from gossamer.node.result.chat_report import TAUGHT, chat_result, chat_verdict, 
 from gossamer.node.result.comparison import ChatComparison, Comparison
 from gossamer.node.result.pair_comparison import PairComparison
 from gossamer.node.result.storage import Measurements
-from gossamer.node.rules.plans import first_plan
+from gossamer.node.rules.plans import first_plan, rank_of
 from gossamer.node.status import Finding, InterimResult, MemberPart, PairsResult, RunResult, SourceResult
 from gossamer.training.privacy.spent import epsilon_text
 from gossamer.training.spec.models import HuggingFaceSpec, MlpSpec
@@ -58,7 +58,7 @@ def run_result(
     verdict_text = _verdict_text(losses, _held_out_name(spec, own), own)
     verdict_text += _elsewhere(sources, pairs, compared.chat)
     first = first_plan(spec)
-    if (first.starts_after_base or (spec.follows and first.start)) and losses.before is not None:
+    if (first.starts_after_base or (rank_of(spec) and first.start)) and losses.before is not None:
         verdict_text = f"{AGAINST_BASE if has_base else ONLY_LAST_RUN}, {verdict_text}"
     return RunResult(
         sources=sources,
@@ -114,7 +114,7 @@ def _privacy_text(spec: RunSpec, members: list[MemberPart], history: RunHistory,
 
 def _last_run(spec: RunSpec, losses: Comparison) -> SourceResult | None:
     """Return the change since the start of a continued run, if the result leads with that since the base model."""
-    if losses.from_base is None or spec.follows:
+    if losses.from_base is None or rank_of(spec):
         return None
     own, pairs = losses.leading, losses.pairs
     figure, lead = ("bits per byte", own.bits) if own.bits else ("the loss", own)

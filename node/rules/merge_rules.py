@@ -4,12 +4,14 @@ from dataclasses import dataclass
 
 from gossamer.common.size_policy import UNSCALED, Scale
 from gossamer.gossip.merge.rules.blob_sizes import MergeRules, MergeShape
+from gossamer.node.rules.following import no_decisions
 from gossamer.node.rules.leveled_outer_rule import LeveledOuterRule
 from gossamer.node.rules.outer_rule import OuterRule
+from gossamer.node.rules.plans import first_of
 from gossamer.training.codecs.closing import codecs_by_precision
 from gossamer.training.codecs.plain import FP32
 from gossamer.training.outer.partitions import Partitions
-from gossamer.training.spec.run_spec import RunSpec, first_run_id
+from gossamer.training.spec.run_spec import RunSpec
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -19,6 +21,7 @@ class RunMergeRules(MergeRules):
 
     @classmethod
     def of(cls, spec: RunSpec) -> RunMergeRules:
+        spec = first_of(spec)  # No plan changes how the members merge.
         outer = OuterRule.of(spec) if spec.counts_steps_equally else LeveledOuterRule.of(spec)
         return cls(
             spec=spec,
@@ -33,7 +36,8 @@ class RunMergeRules(MergeRules):
             distrusts_branches=spec.distrusts_branches,
             adapts_momentum=spec.adapts_momentum,
             stewards=spec.stewards or (),
-            first_run=first_run_id(spec) if spec.follows else b"",
+            founder=no_decisions(spec).founder,
+            first_run=no_decisions(spec).first,
             weighting=outer.weighting,
         )
 

@@ -11,7 +11,7 @@ from gossamer.common.formatting import format_bytes, pluralize
 from gossamer.training.spec.card import NO_CARD
 from gossamer.training.spec.earlier import EarlierMember, EarlierSource
 from gossamer.training.spec.follows import WHAT_CHARS_MAX, Change
-from gossamer.training.spec.run_spec import RunSpec, first_run_id, run_id, spec_from_bytes
+from gossamer.training.spec.run_spec import RunSpec, first_run_id, spec_from_bytes
 from gossamer.training.spec.shared_data import ADDED_TEXT, SharedDataSpec
 from gossamer.training.spec.withdrawals import withdrawing
 
@@ -25,20 +25,38 @@ Rows = Sequence[tuple[str, str]]
 _decoded = functools.lru_cache(maxsize=4)(spec_from_bytes)
 
 
+def first_of(spec: RunSpec) -> RunSpec:
+    """Return the spec whose hash is the run's id."""
+    return _decoded(spec.plan.first) if spec.plan else spec
+
+
 def first_plan(spec: RunSpec) -> RunSpec:
-    return _decoded(spec.follows.first) if spec.follows else spec
+    """Like ``first_of``, but also beyond the changes that have founded a new run."""
+    return _decoded(spec.follows.first) if spec.follows else first_of(spec)
 
 
 def rank_of(spec: RunSpec) -> int:
+    """Return the rank among the runs that such changes have founded, which is 0 for the first."""
     return spec.follows.rank if spec.follows else 0
 
 
+def own_changes(spec: RunSpec) -> tuple[Change, ...]:
+    """Return the changes in the run's own chain."""
+    return spec.plan.changes if spec.plan else ()
+
+
 def changes_of(spec: RunSpec) -> tuple[Change, ...]:
-    """Return the changes that led to ``spec``. Those of version 0.8, which recorded none, appear as one."""
+    """Return all changes that led to ``spec``, at the steps of the whole run."""
+    before = steps_before(spec)
+    return *founding_changes(spec), *(replace(each, step=before + each.step) for each in own_changes(spec))
+
+
+def founding_changes(spec: RunSpec) -> tuple[Change, ...]:
+    """Return the changes that have founded a new run. Those of version 0.8, which recorded none, appear as one."""
     if not spec.follows or spec.follows.changes:
         return (spec.follows.changes or ()) if spec.follows else ()
     first, runs = first_plan(spec), spec.earlier.runs if spec.earlier else ()
-    rows = [row for row in change_rows(first, spec) if row[0] in ("data", "pairs", "asks")]
+    rows = [row for row in change_rows(first, first_of(spec)) if row[0] in ("data", "pairs", "asks")]
     change = Change(
         plan=runs[-1].id if runs else first_run_id(spec).hex(),
         by=spec.founder if not spec.stewards else UNSET,
@@ -51,7 +69,7 @@ def changes_of(spec: RunSpec) -> tuple[Change, ...]:
 
 
 def steps_before(spec: RunSpec) -> int:
-    return changes_of(spec)[-1].step if spec.follows else 0
+    return founding_changes(spec)[-1].step if spec.follows else 0
 
 
 def credit_before(spec: RunSpec) -> list[EarlierMember]:
@@ -69,31 +87,24 @@ def credit_before(spec: RunSpec) -> list[EarlierMember]:
     return [member for member in members if member.tokens or member.merges]
 
 
-def last_undoable(spec: RunSpec) -> tuple[Change, str] | None:
-    """Return the latest change that is still in force, and the id of the plan that it began."""
-    began, returned_to = run_id(spec).hex(), ""
-    for change in reversed(changes_of(spec)):
+def last_undoable(spec: RunSpec) -> Change | None:
+    """Return the latest change in the run's own chain that is still in force."""
+    returned_to = ""
+    for change in reversed(own_changes(spec)):
         if not (returned_to or change.undoes):
-            return change, began
+            return change
         returned_to = "" if change.plan == returned_to else returned_to or change.undoes or ""
-        began = change.plan
     return None
 
 
 def is_undone(plan: bytes, spec: RunSpec) -> bool:
     """Return whether the weights of ``spec`` lack the training under ``plan``, because that was undone."""
-    plans = [change.plan for change in changes_of(spec)]
+    plans = [change.plan for change in founding_changes(spec)]
     return any(
         plan.hex() in plans[plans.index(change.undoes) + 1 if change.undoes in plans else 0 : at + 1]
-        for at, change in enumerate(changes_of(spec))
+        for at, change in enumerate(founding_changes(spec))
         if change.undoes
     )
-
-
-def tries_higher_rate(spec: RunSpec) -> bool:
-    """Return whether the last change has set a rate that the model has not yet withstood."""
-    is_change = spec.follows and not changes_of(spec)[-1].undoes
-    return bool(is_change and spec.earlier and spec.optimizer.learning_rate > spec.earlier.peak_rate)
 
 
 def has_withdrawn_text(spec: RunSpec) -> bool:
@@ -104,8 +115,22 @@ def has_withdrawn_text(spec: RunSpec) -> bool:
 
 def reads_alike(one: RunSpec, other: RunSpec) -> bool:
     """Return whether two plans train on the same sources, in the same shares."""
-    first, second = ([(each.listing, share) for each, share in spec.shared_sources] for spec in (one, other))
+    first, second = (
+        [(each.listing, round(share, 4)) for each, share in spec.shared_sources] for spec in (one, other)
+    )
     return first == second
+
+
+def changed_mixture(spec: RunSpec) -> str:
+    """Identify the sources of ``spec`` and their shares, unless they are those with which its chain began."""
+    sources = () if reads_alike(spec, first_of(spec)) else spec.shared_sources
+    return " ".join(f"{each.listing[:16]}:{share:.4f}" for each, share in sources)
+
+
+def holds_out_alike(spec: RunSpec) -> bool:
+    """Return whether losses under ``spec`` can be compared with those from the run's beginning."""
+    own, first = (each.shared_data and each.shared_data.listing for each in (spec, first_plan(spec)))
+    return own == first
 
 
 def terms_of(source: SharedDataSpec, spec: RunSpec) -> EarlierSource:

@@ -13,7 +13,7 @@ from gossamer.gossip.presence.names import shown_id
 from gossamer.node.data_text import data_text, source_text
 from gossamer.node.history.training_record import members_in, summed
 from gossamer.node.home.folder import Home
-from gossamer.node.rules.plans import first_plan, has_withdrawn_text, terms_of
+from gossamer.node.rules.plans import first_plan, has_withdrawn_text, rank_of, terms_of
 from gossamer.node.runs.past_runs import PastRun, continued_run, past_run
 from gossamer.node.runs.stored_run import StoredRun
 from gossamer.node.runs.trained_data import read_trained_data
@@ -33,7 +33,7 @@ from gossamer.training.spec.earlier import (
 )
 from gossamer.training.spec.models import HuggingFaceSpec, MlpSpec
 from gossamer.training.spec.pretraining import is_pretraining
-from gossamer.training.spec.run_spec import RunSpec, run_id
+from gossamer.training.spec.run_spec import RunSpec, own_part, run_id
 from gossamer.training.spec.sections import CONTINUED_RUNS_MAX, with_learning_rate
 
 NO_TRAINING = EarlierSpec(tokens=0, length=0, peak_rate=0.0, planned_rate=0.0, runs=(), members=())
@@ -54,16 +54,27 @@ def continued_rate(spec: RunSpec, earlier: EarlierSpec) -> float:
 
 def rate_reached(spec: RunSpec, step: int) -> float:
     """Return the learning rate at ``step``, or the peak during the warm-up."""
-    return learning_rate(spec.optimizer, spec.train.steps, max(step, spec.optimizer.warmup_steps))
+    own = own_part(spec)
+    return learning_rate(
+        own.optimizer, own.train.steps, max(step - spec.first_step, own.optimizer.warmup_steps)
+    )
 
 
 def with_rate_in_force(run: StoredRun) -> RunSpec:
-    """Return the spec of ``run``, with the peak rate to which its repairs have lowered it."""
-    spec = run.spec
+    """Return the steps of the present plan of ``run``, with the peak rate to which its repairs have lowered it."""
+    spec = own_part(run.spec)
     if run.rate_factor == 1:
         return spec
     rate = run.rate_factor * spec.optimizer.learning_rate
     return replace(spec, optimizer=with_learning_rate(spec.optimizer, rate))
+
+
+def peak_rate_of(spec: RunSpec, before: EarlierSpec | None) -> float:
+    """Return the peak rate that a user has last chosen, without any repairs."""
+    if spec.plan:
+        return spec.plan.peak_rate
+    rate = spec.optimizer.learning_rate
+    return before.peak_rate if before and rate == before.planned_rate else rate
 
 
 def with_earlier(spec: RunSpec, earlier: EarlierSpec) -> RunSpec:
@@ -131,12 +142,12 @@ def training_after(
     spec, before = run.spec, before or NO_TRAINING
     members = _members(run, is_best)
     tokens = sum(member.tokens for member in members)
-    rate, continued = spec.optimizer.learning_rate, first_plan(spec).earlier if spec.follows else before
+    continued = first_plan(spec).earlier if rank_of(spec) else before
     runs = (*(continued.runs if continued else ()), _summary(spec, run.history.plans.tokens + tokens))
     return EarlierSpec(
         tokens=before.tokens + tokens,
         length=before.length + _trained_length(run, is_best),
-        peak_rate=run.rate_factor * (before.peak_rate if rate == before.planned_rate else rate),
+        peak_rate=run.rate_factor * peak_rate_of(spec, before),
         planned_rate=0.0,
         runs=runs[-CONTINUED_RUNS_MAX:],
         members=summed([*before.members, *members]),
@@ -150,8 +161,9 @@ def training_after(
 def _sources_through(spec: RunSpec, before: EarlierSpec) -> tuple[EarlierSource, ...] | UnsetType:
     card = spec.card or NO_CARD
     own = [terms for _, terms in stated_sources(spec)] or [EarlierSource(card.data_source, card.data_license)]
-    withdrawn = spec.earlier.sources if spec.earlier and spec.follows else ()
-    sources = dict.fromkeys([*(before.sources or ()), *(withdrawn or ()), *own])
+    withdrawn = spec.earlier.sources if spec.earlier and rank_of(spec) else ()
+    later = spec.plan.sources if spec.plan else ()
+    sources = dict.fromkeys([*(before.sources or ()), *(withdrawn or ()), *later, *own])
     return tuple(each for each in sources if each.source or each.license)[-SOURCES_MAX:] or UNSET
 
 

@@ -18,10 +18,13 @@ from gossamer.gossip.blobs.manifests import FOLDER as BLOBS
 from gossamer.gossip.merge.history.chain import RECORDS
 from gossamer.node.home.folder import BASE_FOLDER, CONTINUED_FOLDER, SPEC_FILE, Home
 from gossamer.node.migrate.closed_specs import stored_spec
-from gossamer.node.rules.plans import changes_of, is_undone
+from gossamer.node.rules.plans import founding_changes, is_undone, rank_of
 from gossamer.node.state.checkpoints import FOLDER, checkpoint_step_of
 from gossamer.training.spec.models import HuggingFaceSpec
-from gossamer.training.spec.run_spec import RunSpec, SpecError, first_run_id
+from gossamer.training.spec.run_spec import RunSpec, SpecError, first_run_id, run_id, spec_from_bytes
+
+PLAN_FILE, PLANS = "plan.cbor", "plans"
+"""In a run's folder: its present plan, unless that is the first, and all later ones that it has had, by hash."""
 
 
 class UnreadableRun(GossamerError):
@@ -67,16 +70,16 @@ def last_stored_run(home: Home) -> PastRun | None:
 
 
 def earlier_plans(home: Home, spec: RunSpec) -> list[PastRun]:
-    """Return the stored plans that led to ``spec``, oldest first."""
-    ids = (
-        [first_run_id(spec), *(bytes.fromhex(each.plan) for each in changes_of(spec))] if spec.follows else []
+    """Return the stored runs from which changes with earlier versions have led to ``spec``, oldest first."""
+    ids = [first_run_id(spec), *(bytes.fromhex(each.plan) for each in founding_changes(spec))] * bool(
+        rank_of(spec)
     )
     return [past for run in dict.fromkeys(ids) if (past := past_run(home, run))]
 
 
 def trained_plan(home: Home, run: PastRun) -> PastRun:
     """Return ``run``, or the plan before it for as long as only that has a model here."""
-    if not run.spec.follows or has_model(home, run):
+    if not rank_of(run.spec) or has_model(home, run):
         return run
     sound = (past for past in reversed(earlier_plans(home, run.spec)) if not is_undone(past.id, run.spec))
     return next((past for past in sound if has_model(home, past)), run)
@@ -104,9 +107,17 @@ def _read(folder: Path) -> PastRun:
     if not run.hex().startswith(folder.name):
         raise UnreadableRun(folder, f"{SPEC_FILE} is damaged, or the folder was renamed")
     try:
-        return PastRun(run, stored_spec(data), _newest_step(folder))
+        return PastRun(run, stored_plan(folder, run) or stored_spec(data), _newest_step(folder))
     except SpecError as error:
         raise UnreadableRun(folder, f"{error.what}: {error.why}", error.fixes) from error
+
+
+def stored_plan(folder: Path, run: bytes, name: str = PLAN_FILE) -> RunSpec | None:
+    """Return the later plan whose data the run's ``folder`` has. If it is damaged, a start enters it again."""
+    with contextlib.suppress(OSError, GossamerError):
+        if (plan := spec_from_bytes((folder / name).read_bytes())).plan and run_id(plan) == run:
+            return plan
+    return None
 
 
 def has_merges(home: Home, run: PastRun) -> bool:
@@ -134,10 +145,6 @@ def continued_run(home: Home, spec: RunSpec) -> PastRun | None:
     ]
     # Other runs with the same start hold those weights too.
     return min(holders, key=lambda past: past.spec.start == spec.start, default=None)
-
-
-def has_blob(home: Home, root: str) -> bool:
-    return bool(_blob_files(home, None, root))
 
 
 def _blob_files(home: Home, run: bytes | None, root: str) -> list[Path]:

@@ -1,8 +1,8 @@
 """Passes the stewardship of a home's runs on to its new key."""
 
 from gossamer.common.errors import GossamerError
-from gossamer.gossip.stewards.messages import APPOINTMENTS_MAX, Appoint, KnownDecisions
-from gossamer.gossip.stewards.stewardship import FILE, load_decisions
+from gossamer.gossip.stewards.messages import APPOINTMENTS_MAX, Appoint
+from gossamer.gossip.stewards.stewardship import FILE, load_decisions, message_of
 from gossamer.node.home.disk import LocalDisk
 from gossamer.node.home.folder import Home
 from gossamer.node.rules.following import no_decisions
@@ -28,6 +28,6 @@ async def appoint_successor(home: Home, former: Signer, successor: str, wall_tim
                 why=f"it already has {APPOINTMENTS_MAX} appointed stewards, which is the limit",
                 fix=f"keep this key, or first delete the run here: gossamer runs remove {run.id.hex()[:16]}",
             )
-        await FILE.write(disk, KnownDecisions(decisions=known.entries))
+        await FILE.write(disk, message_of(known))
         names.append(run.spec.name)
     return names

@@ -11,6 +11,10 @@ from gossamer.common.private_file import create_private
 from gossamer.common.system import files
 from gossamer.gossip.blobs.manifests import FOLDER as BLOBS
 from gossamer.gossip.discovery.address_book import PATH as PEERS_FILE
+from gossamer.gossip.stewards.messages import KnownDecisions
+from gossamer.gossip.stewards.stewardship import FILE as DECISIONS
+from gossamer.gossip.stewards.stewardship import load_decisions
+from gossamer.node.home.disk import LocalDisk
 from gossamer.node.home.folder import SPEC_FILE, Home
 from gossamer.node.home.run_files import (
     BASE_PATH,
@@ -25,6 +29,7 @@ from gossamer.node.home.run_files import (
     SWARM_KEY,
 )
 from gossamer.node.migrate.closed_specs import with_usable_fingerprints
+from gossamer.node.rules.following import later_run, no_decisions, successor_in
 from gossamer.node.runs.past_runs import PastRun, copy_base_from_past_runs, past_run, past_runs
 from gossamer.node.runs.run_options import OPTIONS_FILE
 from gossamer.training.spec.defaults import for_new_run
@@ -53,6 +58,21 @@ def successor_of(home: Home, closed: PastRun) -> PastRun | None:
     ]
     found = max(continuing, key=lambda past: (past.id == last, past.own_step), default=None)
     return found or past_run(home, run_id(unchanged_successor(closed.spec)))
+
+
+async def enter_decided_run(home: Home, past: PastRun) -> RunSpec | None:
+    """Store the run that a ``ChangePlan`` has founded, if ``past`` knows of one. This member is a newcomer there.
+
+    The caller must hold the home's lock. Raises GossamerError or OSError.
+    """
+    known = await load_decisions(LocalDisk(home.run_folder(past.id)), no_decisions(past.spec))
+    if (plan := later_run(past.spec, known)) is None:
+        return None
+    spec = successor_in(plan, past.spec)
+    with assembling(home, past) as folder:
+        await DECISIONS.write(LocalDisk(folder), KnownDecisions(decisions=known.lasting))
+        commit(home, past, spec, folder, KEPT)
+    return spec
 
 
 @contextlib.contextmanager

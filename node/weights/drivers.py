@@ -40,8 +40,6 @@ LEFT_OUT_ADVICE = (
     'If its data differs in kind from the other members\' data, set outliers = "keep" in the run spec and start a'
     " new run: gossamer run --run SPEC.toml"
 )
-FOLLOWING_S_MAX = 600.0
-"""Nobody waits for a node that follows a change of plan, so it gives a stalled step this much longer."""
 
 log = structlog.get_logger()
 
@@ -222,7 +220,6 @@ class BuiltinDriver:
         # A step that is a single micro-batch cannot be suspended.
         step_s = 1 / self._node.steps_per_s if self._node.steps_per_s else 0.0
         timeout_s = 2 * step_s + STOP_TIMEOUT_S + self._mode.checkpointer.writing_s_max
-        timeout_s += FOLLOWING_S_MAX * self._node.contact.is_following
         async with _move_on_after_awake(timeout_s) as waiting:
             await self._trainer.pause()
             await self._mode.checkpointer.take()
@@ -245,7 +242,11 @@ class BuiltinDriver:
             status = replace(status, learning_rate=update.learning_rate, gradient_norm=update.gradient_norm)
         left_s = remaining_s(self._mode, status.held_out_bytes)
         return replace(
-            status, run_step=run_step(self._mode), remaining_s=left_s, pause=self._node.pause.status()
+            status,
+            is_changing=not self._mode.switch.is_entered,
+            run_step=run_step(self._mode),
+            remaining_s=left_s,
+            pause=self._node.pause.status(),
         )
 
     def _phase_of(self, beat: Heartbeat) -> str | None:

@@ -3,13 +3,11 @@
 This module connects the parts. ``node.factory`` plugs in a ``Driver`` and the ``Exchanges``.
 """
 
-import contextlib
 from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 from typing import Protocol
 
 import structlog
-import torch
 import trio
 from msgspec import UNSET
 from msgspec.structs import replace
@@ -27,14 +25,14 @@ from gossamer.gossip.merge.merger import Merger
 from gossamer.gossip.merge.messages import MergeRecord, VotingStatus
 from gossamer.gossip.merge.rounds.watchdog import OVERDUE_S
 from gossamer.gossip.merge.rules.blob_sizes import MergeShape
-from gossamer.gossip.merge.rules.record import MergeRound, repairs_of, rollback_height_of
-from gossamer.gossip.messages import BlobRef
+from gossamer.gossip.merge.rules.record import repairs_of, rollback_height_of
+from gossamer.gossip.stewards.decisions import plan_among
 from gossamer.node.base.base import files_ref, start_ref
 from gossamer.node.curve.choice import undone_heights
 from gossamer.node.curve.storage import best_of
 from gossamer.node.estimates.daily_costs import DailyCosts
-from gossamer.node.mode import Mode
-from gossamer.node.model.initial import read_initial, read_start
+from gossamer.node.mode import Mode, Plans
+from gossamer.node.model.initial import read_start
 from gossamer.node.model.kept_branches import branch_weights
 from gossamer.node.model.unmerged import far_behind
 from gossamer.node.model.weights import Provenance, Weights, WeightsKind
@@ -42,9 +40,8 @@ from gossamer.node.node import Node
 from gossamer.node.peers.heartbeat_fields import Signals
 from gossamer.node.progress.curve_recorder import AdoptedMerge, CurveRecorder
 from gossamer.node.progress.data_sharing import DataSharing
-from gossamer.node.rules.following import first_round
+from gossamer.node.rules.following import decision_for, first_round
 from gossamer.node.rules.merge_rules import RunMergeRules
-from gossamer.node.state import unmerged_steps
 from gossamer.node.state.account import Account
 from gossamer.node.state.persistent_state import NodeState, NodeStateStore
 from gossamer.node.status import (
@@ -69,7 +66,6 @@ from gossamer.node.weights.defense.spike_response import SpikeResponse
 from gossamer.node.weights.evaluation.best_sharing import BestSharing
 from gossamer.node.weights.evaluation.early_stopping import EarlyStopping
 from gossamer.node.weights.merging.closing import LEAVING_S_MAX, ClosingMerges
-from gossamer.node.weights.merging.holding import hold_merges
 from gossamer.node.weights.merging.host import NodeMergeHost
 from gossamer.node.weights.merging.overshoot import OvershootWarning
 from gossamer.node.weights.merging.slow_link import SlowLink
@@ -84,12 +80,12 @@ from gossamer.node.weights.pacing.open_ended import OpenEndedPace
 from gossamer.node.weights.pacing.pace import Pace
 from gossamer.node.weights.pacing.pauses import is_behind
 from gossamer.node.weights.pacing.schedule import Exchange, Finished, NodeSchedule, Train
+from gossamer.node.weights.plans import PlanSwitch
 from gossamer.node.weights.rescue import Rescue
 from gossamer.node.weights.seats import Seats
 from gossamer.node.weights.standby import LAST_STEPS, StandbyMembers
 from gossamer.node.weights.volunteering import Volunteering
 from gossamer.p2p.transport import PeerId
-from gossamer.training.codecs.codec import tensor_in
 from gossamer.training.layout import ParameterLayout
 from gossamer.training.outer.model_hash import model_hash
 from gossamer.training.outer.swarm_scaling import SwarmGain, scales_with_swarm
@@ -153,8 +149,6 @@ class WeightsMode:
         self._contact = node.contact
         self.trainer_problem = ""
         """Set while the trainer's process is being restarted."""
-        self._has_earlier_steps = False
-        """True once this process has added the steps from before a change of plan."""
         self._merges_settled = 0
         self._rollback_height = 0
         """That of the last adopted merge."""
@@ -174,13 +168,13 @@ class WeightsMode:
         schedule = Schedule.of(spec)
         self.schedule = NodeSchedule(
             steps_total=spec.train.steps,
-            # The adaptive schedule has no reason to end a slice of steps at a merge point.
-            every_steps=spec.train.steps if self.rules.adaptive else spec.exchange.every_steps,
+            every_steps=self._slice_steps_max,
             fragments=trainer.layout.fragments,
             merge_points=schedule.merge_points,
             exchanging=schedule.exchanges,
             follows_rollbacks=bool(spec.stewards),
         )
+        self.rules.plan.points = len(schedule.merge_points) * bool(spec.plan)
         self.early_stopping = EarlyStopping(node, self.schedule, self.recorder, self.rules)
         self.exchanges = build_exchanges(self)
         self._build_merges(state)
@@ -195,11 +189,39 @@ class WeightsMode:
         )
         self.rescue = Rescue(node, trainer, self.checkpointer, self.merge_host.progress)
         node.blob_server.is_catching_up = partial(is_behind, node)
+        self.switch = PlanSwitch(node, trainer, self.merge_host.held, self.defense.rollbacks)
+        self._contact.on_plan = self._use_plan
         self.driver = build_driver(self)
+
+    @property
+    def _slice_steps_max(self) -> int:
+        """The adaptive schedule has no reason to end a slice of steps at a merge point."""
+        return self.node.spec.train.steps if self.rules.adaptive else self.node.spec.exchange.every_steps
+
+    def _use_plan(self) -> None:
+        spec = self.node.spec
+        assert spec.plan
+        points = Schedule.of(spec).merge_points
+        self.rules.plan.points = len(points)
+        self.schedule.use_plan(
+            steps_total=spec.train.steps,
+            every_steps=self._slice_steps_max,
+            merge_points=points,
+            point=spec.plan.point,
+        )
+        self.node.use_plan()
+        self.pace.use_plan()
+        self.switch.follow()
+        self.node.changed.notify()
+
+    def plans(self) -> Plans | None:
+        return None if self.node.spec.is_custom else self.switch
 
     def share_data(self) -> None:
         """Begin to divide the data with the others. After a pause, it may be new or have changed."""
-        if (reader := self.trainer.reader) and (self.sharing is None or self.sharing.digest != reader.digest):
+        if (reader := self.trainer.reader) and (
+            self.sharing is None or not self.sharing.is_for(reader, self.node.spec)
+        ):
             self.sharing = DataSharing(
                 self._contact,
                 reader,
@@ -214,10 +236,6 @@ class WeightsMode:
     async def _checkpoint_saved(self, based_on: bytes) -> None:
         await self.merge_host.checkpoint_saved()
         await self.merges.remember(based_on)
-        if self._has_earlier_steps:
-            with contextlib.suppress(OSError):
-                await self.node.runtime.disk.delete(unmerged_steps.FILE.path)
-                self.node.store.unpin(unmerged_steps.OWNER)
 
     async def _free_space(self) -> bool:
         return bool(await self.node.store.evict()) or await self.defense.free_space()
@@ -329,11 +347,6 @@ class WeightsMode:
 
     def train_alone(self) -> bool:
         return self.volunteering.insist()
-
-    async def hold_merges(self) -> tuple[MergeRound, Tensor]:
-        return await hold_merges(
-            self.node, self.merger, self.merge_host.held, is_stale=self.volunteering.is_stale
-        )
 
     async def vote_rollback(self, height: int | None) -> None:
         await self.defense.vote_rollback(height)
@@ -454,8 +467,6 @@ class WeightsMode:
         for ref in (files_ref(self.node.spec), start_ref(self.node.spec, self.trainer.layout.total)):
             if ref is not None:
                 self.node.store.pin(ref, "base")  # Newcomers fetch it.
-        if self.node.spec.follows and (steps := await unmerged_steps.FILE.load(self.node.runtime.disk)):
-            self.node.store.pin(steps.change, unmerged_steps.OWNER)
         await self.merger.load()
         await self.defense.restore()
         await self.recorder.restore()
@@ -466,7 +477,7 @@ class WeightsMode:
         await self._resume_account()
         await self.branches.restore()
         if self.merger.head_record is not None:
-            self.schedule.merge_committed(self.merger.head_record.record.point)
+            self.schedule.merge_committed(self.merges.point_of(self.merger.head_record.record))
             self._follow_rollback(self.merger.head_record.record)
         curve = self.recorder.curve
         may_have_paused = bool(curve.points) or self.trainer.is_released
@@ -480,33 +491,7 @@ class WeightsMode:
         account = resumed.account_or_base(host.genesis) if resumed else Account(host.genesis)
         may_have_contributed = self.node.options.trains and self.merger.member.may_have_contributed
         host.live.resume(account, open_round=self.merger.head if may_have_contributed else None)
-        if resumed is None:
-            await self.add_earlier_steps()
         await host.live.fill_slots()
-
-    @property
-    def _start_ref(self) -> BlobRef:
-        size = self.trainer.size.scale.up(4 * self.trainer.layout.total)
-        return BlobRef(root=bytes.fromhex(self.node.spec.start or ""), size=size)
-
-    async def add_earlier_steps(self) -> None:
-        """Add the steps from before a change of plan to weights that have no checkpoint. A pause defers that."""
-        if not self.node.spec.follows or self.trainer.is_released or self._has_earlier_steps:
-            return
-        if (stored := await unmerged_steps.read_unmerged(self.node.runtime.disk, self.node.store)) is None:
-            return
-        change, steps = tensor_in(stored[0], torch.float32), stored[1]
-        if steps.branch_share:
-            try:
-                start = await read_initial(self.node.store, self._start_ref)
-            except GossamerError as error:
-                log.warning("the steps from before the change of plan are lost", why=error.what)
-                return
-            change = torch.sub(change, tensor_in(start, torch.float32), alpha=steps.branch_share)
-        self.merge_host.progress.has_brought_branch = steps.is_ahead or steps.branch_share > 0
-        await self.merge_host.live.bring(change, steps.tokens)
-        self._has_earlier_steps = True
-        await self.checkpointer.take()
 
     def start(self, nursery: trio.Nursery) -> None:
         self._tasks = nursery
@@ -515,6 +500,7 @@ class WeightsMode:
         self.driver.start(nursery)
         self.exchanges.start(nursery)
         nursery.start_soon(self.merges.run)
+        nursery.start_soon(self.switch.run)
         nursery.start_soon(self.checkpointer.run)
         nursery.start_soon(self.recorder.run)
         self.best_sharing.start(nursery)
@@ -620,9 +606,16 @@ class WeightsMode:
 
     @property
     def awaits_repair(self) -> bool:
-        """True from the commit of a repair until its adoption, which discards the steps in between."""
-        adopted = self.merge_host.held.record
-        return adopted is not None and repairs_of(adopted) < self.merger.chain.current_round.repairs
+        """True until a committed repair, or an undo, is adopted. That discards the steps in between."""
+        adopted, round_ = self.merge_host.held.record, self.merger.chain.current_round
+        compliance = self.merger.compliance
+        if adopted is None:
+            return False
+        if self.node.spec.is_undoing:
+            is_pending = compliance.pending_rollback and compliance.stewardship.is_rollback_supplied
+            if is_pending or rollback_height_of(adopted) < round_.rollback_height:
+                return True
+        return repairs_of(adopted) < round_.repairs
 
     def _age_uplink_estimate(self) -> None:
         """Only a merge with other members has measured the uplink again."""
@@ -646,14 +639,13 @@ class WeightsMode:
             self.swarm_gain.merged(weights, self.trainer.step, self.rules.outer.leading_share(record))
         self._overshoot.merged(weights)
 
-    def _step_of_merge(self, *, is_final: bool) -> int:
-        """Return a merge's place in the held-out curve. A member that was away has taken fewer steps itself."""
-        others = [
-            beat.step for _, beat, _ in self.node.contact.members.latest_heartbeats(trio.current_time())
-        ]
-        # The final merge's place in the schedule is the end, even if the run was cut short.
-        reached = max(others, default=0) if is_final else self.schedule.merged_step
-        return min(max(self.trainer.step, reached, self.recorder.curve.last_step), self.node.spec.train.steps)
+    def _step_of_merge(self, record: MergeRecord) -> int:
+        """Return the run's step at a merge. All members agree on it, unless it is before or outside the schedule."""
+        point, total = self.merges.point_of(record), self.node.spec.train.steps
+        if point and not (self.schedule.is_final(point) and self.recorder.curve.has_stopped):
+            return round(Schedule.of(self.node.spec).fraction_at(point) * total)
+        others = self.node.contact.members.latest_heartbeats(trio.current_time())
+        return min(max([self.trainer.step, *(beat.step for _, beat, _ in others)]), total)
 
     async def _add_to_curve(self, *, is_new: bool = True) -> None:
         """Offer the merge that was just reported to the held-out curve. Only the final merge waits for its point."""
@@ -662,26 +654,24 @@ class WeightsMode:
             self.recorder.seen.add(report)
         if report is None or host.state is None or host.head.hex() != report.record:
             return  # A later merge has already replaced its weights.
-        committed = self.merger.chain.get(host.head)
-        is_final = committed is not None and self.schedule.is_final(committed.record.point)
-        merge = AdoptedMerge(
-            report,
-            host.state,
-            self._step_of_merge(is_final=is_final),
-            self.merges.tokens,
-            training_loss=self.node.losses.loss,
-            rollback_height=self._rollback_height,
-        )
+        if (committed := self.merger.chain.get(host.head)) is None:
+            return
+        record, state, tokens = committed.record, host.state, self.merges.tokens
+        is_final = self.schedule.is_final(self.merges.point_of(record))
+        if is_final and is_new:
+            await self.early_stopping.on_final_merge(self.merger)
+        step, loss = self._step_of_merge(record), self.node.losses.loss
+        merge = AdoptedMerge(report, state, step, tokens, loss, self._rollback_height)
         if is_final:
-            if is_new:
-                await self.early_stopping.on_final_merge(self.merger)
             try:
                 await self.recorder.finish(merge)
             except TrainerPaused:
                 self._is_result_unmeasured = True
         else:
-            self.recorder.offer(merge)
-            if self.schedule.is_final(self.rules.points):
+            plan = self.trainer.spec  # Under another plan, the held-out data may differ.
+            if plan_among(record.decisions or ()) == (decision_for(plan) if plan.plan else None):
+                self.recorder.offer(merge)
+            if self.schedule.is_final(self.rules.last_point):
                 await self.recorder.reopen()
 
     async def measure_result(self) -> bool:
@@ -703,7 +693,7 @@ class WeightsMode:
     def has_final_merge(self) -> bool:
         """Return whether the final merge is committed. No later step would be merged."""
         head = self.merger.head_record
-        return head is not None and self.schedule.is_final(head.record.point)
+        return head is not None and self.schedule.is_final(self.merges.point_of(head.record))
 
     # --- members ------------------------------------------------------------------------------------------------------
 

@@ -90,6 +90,7 @@ def list_problems(mode: WeightsMode, learning_problem: str, left_out_advice: str
         _absent_share_problem(mode),
         *mode.node.contact.problems(needs_members=mode.node.phase != Phase.FINISHED),
         mode.trainer_problem,
+        mode.switch.problem,
         mode.node.pause.problem,
         *mode.defense.problems(),
         *mode.spikes.problems(learning_problem),

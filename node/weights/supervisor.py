@@ -40,8 +40,6 @@ async def _attach(
     account = None if resumed is None else resumed.account_or_base(host.genesis)
     await host.live.replace_lost_weights(account, initial, launcher.begin_afresh)
     await trainer.between_steps(mode.exchanges.cancel_mixes)
-    if resumed is None:
-        await mode.add_earlier_steps()
 
 
 async def _restore_checkpoint(

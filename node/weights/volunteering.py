@@ -28,6 +28,7 @@ from gossamer.gossip.stored_file import JSON, StoredFile
 from gossamer.node.home import run_files
 from gossamer.node.mode import Mode
 from gossamer.node.node import Node
+from gossamer.node.rules.plans import rank_of
 from gossamer.node.weights.pacing.schedule import NodeSchedule
 
 TICK_S, SAVED_EVERY_S = 2.0, 120.0
@@ -96,7 +97,7 @@ class Volunteering:
 
     @property
     def is_stale(self) -> bool:
-        is_moving = self._node.spec.follows and self._chain.head_record is None  # So are all others.
+        is_moving = rank_of(self._node.spec) and self._chain.head_record is None  # So are all others.
         away_s = FOUNDER_AWAY_S if self._is_founder and not is_moving else AWAY_S
         was_away = self._current_s is None or self._node.runtime.wall_time_s() > self._current_s + away_s
         return self._applies and was_away and (not self._is_founder or self._contact.book.has_met_any())

@@ -62,7 +62,15 @@ MODELS: dict[str, Table] = {
 TEXT_SECTIONS = ("data", "one_byte")
 """The defaults of these sections concern only language models."""
 HEADER = ["Key", "Type", "Default", "Description"]
-WRITTEN_BY_COMMANDS = ("data.pairs.", "data.shared.", "data.mixed.", "earlier.", "follows.", "withdrawals.")
+WRITTEN_BY_COMMANDS = (
+    "data.pairs.",
+    "data.shared.",
+    "data.mixed.",
+    "earlier.",
+    "follows.",
+    "plan.",
+    "withdrawals.",
+)
 """Users do not write these sections, so their types and defaults are left out."""
 
 
@@ -155,6 +163,7 @@ def _sections(parent: schema.StructType, prefix: str, level: int, shown: set[str
                 yield prose(inspect.getdoc(kind.cls))
             rows = list(_rows(kind, f"{path}.", docs))
             if kind.cls is MixedSourceSpec:  # It begins with the keys that it inherits.
-                seen = {"|".join(row): "data.shared" for row in rows[: len(SharedDataSpec.__struct_fields__)]}
+                inherited = {f"`{name}`" for name in SharedDataSpec.__struct_fields__}
+                seen = {"|".join(row): "data.shared" for row in rows if row[0] in inherited}
             yield table_without_repeats(HEADER, rows, heading, seen)
             yield from _sections(kind, f"{path}.", level + 1, shown)

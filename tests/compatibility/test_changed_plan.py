@@ -1,4 +1,4 @@
-"""A stored member of a public run follows a change of plan. It may be killed before any write, or have to consent."""
+"""A stored member of a public run has missed a change of plan that founded a new run. It enters that as a newcomer."""
 
 import itertools
 import shutil
@@ -9,32 +9,29 @@ import pytest
 import trio
 from msgspec.structs import replace
 
-from gossamer.cli.changes import following as command
 from gossamer.cli.commands import launch
 from gossamer.cli.exit_codes import ExitCode
 from gossamer.cli.inputs.run_ids import find_run
 from gossamer.cli.main import main
-from gossamer.gossip.merge.rules.record import MergeRound
 from gossamer.gossip.stewards.messages import ChangePlan, KnownDecisions
 from gossamer.gossip.stewards.stewardship import FILE, load_decisions
-from gossamer.node.base.base import start_ref
 from gossamer.node.daemon.node_start import PlanChanged
 from gossamer.node.home.disk import LocalDisk
 from gossamer.node.home.folder import Home
 from gossamer.node.model.layouts import read_layout
 from gossamer.node.model.stored_weights import open_store, stored_weights
 from gossamer.node.planning.remaining_run import rest_of
-from gossamer.node.rules.following import following, no_decisions
+from gossamer.node.rules.following import no_decisions
 from gossamer.node.runs.past_runs import last_stored_run, past_run
 from gossamer.node.runs.run_options import read_options
 from gossamer.node.runs.stored_run import StoredRun
-from gossamer.node.runs.unfinished import INHERITED_FILE
 from gossamer.p2p.identity.keys import Identity
 from gossamer.training.codecs.codec import memory_of
 from gossamer.training.spec.run_spec import canonical_bytes, run_id
 from tests.compatibility import killing
 from tests.compatibility.stored_homes import stored_runs, without_options
 from tests.compatibility.stored_homes import unpack as unpack
+from tests.node.changes.plans import following
 
 pytestmark = pytest.mark.usefixtures("hurried")
 
@@ -44,7 +41,7 @@ async def decide(home, edit=lambda spec: spec):
     run = await StoredRun.open(home, past_run(home, home.last_run()))
     weights, _ = await stored_weights(run, await read_layout(run.disk, run.spec), "anchor")
     start = (await open_store(run.disk)).blob_of(memory_of(weights)).ref
-    follows = following(run.spec, MergeRound.after(run.chain.head_record.record), 0)
+    follows = following(run.spec)
     spec = edit(replace(rest_of(run, run.merged_step), start=start.root.hex(), follows=follows))
     steward = Identity.load(Home.at(Path("public-a")).identity_file)
     known = await load_decisions(run.disk, no_decisions(run.spec))
@@ -73,36 +70,30 @@ def served(home, monkeypatch):
     return runs
 
 
-def test_member_keeps_its_options_optimizer_and_blocks_and_needs_no_weights(home, served):
+def test_member_keeps_its_options_and_blocks_and_says_where_its_weights_are(home, served, capfd):
     first, spec = home.last_run(), trio.run(decide, home)
     assert main(["run", "--home=home", "--display-name=Ana"]) == ExitCode.OK
     assert served == [first, run_id(spec)]
+    assert f"--run {first.hex()[:8]}" in capfd.readouterr().err
     assert read_options(home, run_id(spec)).settings == read_options(home, first).settings
-    disk = LocalDisk(folder := home.run_folder(run_id(spec)))
-    assert (folder / INHERITED_FILE).exists()
+    disk = LocalDisk(home.run_folder(run_id(spec)))
     home.remember_run(run_id(spec))
     assert find_run(home, spec.name).id == last_stored_run(home).id == first, "only that plan has a model yet"
     assert main(["export", "--home=home", "--out=tuned"]) == ExitCode.OK
     assert trio.run(load_decisions, disk, no_decisions(spec)).blocked
-    assert trio.run(open_store, disk).holds(start_ref(spec, trio.run(read_layout, disk, spec).total))
 
 
-@pytest.mark.parametrize("agrees", [False, True])
-def test_a_plan_with_another_model_waits_for_consent(home, served, monkeypatch, capfd, agrees):
+def test_a_plan_with_another_model_is_refused(home, served, capfd):
     first = home.last_run()
     spec = trio.run(decide, home, lambda spec: replace(spec, model=replace(spec.model, context=8)))
-    if agrees:
-        monkeypatch.setattr(command, "agrees", lambda question: "another model" in question)
-    assert (main(["run", "--home=home"]) == ExitCode.OK) == agrees
-    assert served == [first, run_id(spec)][: 1 + agrees]
-    assert home.run_folder(run_id(spec)).exists() == agrees
-    assert not (home.run_folder(run_id(spec)) / INHERITED_FILE).exists()
-    assert ("needs your consent" in capfd.readouterr().err) != agrees
+    assert main(["run", "--home=home"]) != ExitCode.OK
+    assert (served, home.run_folder(run_id(spec)).exists()) == ([first], False)
+    assert "is invalid" in capfd.readouterr().err
 
 
 @pytest.mark.system
 @pytest.mark.skipif(sys.platform != "linux", reason="it forks")
-def test_every_write_of_the_move_can_be_the_last(home):
+def test_every_write_of_entering_can_be_the_last(home):
     first, spec = home.last_run(), trio.run(decide, home)
     before = without_options(stored_runs(home))
     Path("spec.cbor").touch()
@@ -120,4 +111,4 @@ def test_every_write_of_the_move_can_be_the_last(home):
             assert all(files == whole[run] for run, files in without_options(stored_runs(home)).items())
             assert run_until(killing.NEVER) == 0
             assert (without_options(stored_runs(home)), home.last_run()) == (whole, run_id(spec))
-    assert write >= 15
+    assert write >= 3

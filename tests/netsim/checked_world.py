@@ -9,7 +9,7 @@ import trio
 
 from gossamer.common.limits import DEFAULT_LIMITS, Limits
 from gossamer.common.size_policy import UNSCALED, Scale
-from gossamer.netsim.checkers import Checker, ReportFailure, build, build_by_run, task_census
+from gossamer.netsim.checkers import Checker, ReportFailure, build, task_census
 from gossamer.netsim.learners.quadratic import MarkingQuadratic, Quadratic, QuadraticProblem, quadratic_marks
 from gossamer.netsim.results import Failure
 from gossamer.netsim.world.determinism import SimClock, fast_sleep
@@ -77,7 +77,6 @@ def simulate(
     scale: Scale = UNSCALED,
     healing_s_max: float = 0.0,
     has_marks: bool = False,
-    may_change: bool = False,
 ) -> list[Failure]:
     """Run ``script`` in a world whose machines start switched off, and return the checkers' failures."""
     failures: list[Failure] = []
@@ -91,16 +90,14 @@ def simulate(
         run, part = run_id(spec), (machine.number % machines + 1, machines)
         own = machine.spec
         if marks is not None:
-            return MarkingQuadratic(
-                own, MARKED_PROBLEM, marks.in_run(own), run=run, peer=machine.peer, part=part
-            )
+            return MarkingQuadratic(own, MARKED_PROBLEM, marks, run=run, peer=machine.peer, part=part)
         quadratic = Quadratic(own, problem, run=run, peer=machine.peer, part=part)
         if spec.shared_data:
             quadratic.read_data(machine.peer)
         return quadratic
 
     def checkers(world: World) -> list[Checker]:
-        return (build_by_run if may_change else build)(world, report, marks, healing_s_max) if checked else []
+        return build(world, report, marks, healing_s_max) if checked else []
 
     with deterministic_run(seed), fast_sleep():
         trio.run(

@@ -373,12 +373,13 @@ def learning_rate(spec: OptimizerSpec, steps: int, step: int) -> float:
     return spec.learning_rate * (spec.min_rate_fraction + (1 - spec.min_rate_fraction) * left)
 
 
-def rate_in_run(spec: OptimizerSpec, steps: int, step: int, stage: tuple[int, int]) -> float:
+def rate_in_run(spec: OptimizerSpec, steps: int, step: int, stage: tuple[int, int], since: int = 0) -> float:
     """Return a member's learning rate at its own ``step``, clamped to the swarm's step range ``stage``.
 
     Members that are faster or slower than the swarm follow the swarm's schedule, so that all decay together.
-    Each member still completes its own warm-up.
+    Each member still completes its own warm-up. ``spec`` describes the steps ``since`` a change of plan.
     """
     first, last = stage
-    rate = learning_rate(spec, steps, min(max(step, first), last))
+    steps -= since
+    rate = learning_rate(spec, steps, max(0, min(max(step, first), last) - since))
     return rate if step >= spec.warmup_steps else min(rate, learning_rate(spec, steps, step))

@@ -83,7 +83,7 @@ from gossamer.training.replay.budget import token_weight
 from gossamer.training.replay.replay import Replay
 from gossamer.training.serialization import read_safetensors, safetensors_parts
 from gossamer.training.spec.models import HuggingFaceSpec
-from gossamer.training.spec.run_spec import RunSpec
+from gossamer.training.spec.run_spec import RunSpec, plan_hash
 from gossamer.training.spec.sections import WhitenedSpec
 from gossamer.training.spec.step_plan import StepPlan
 from gossamer.training.tokens.shards.reader import reader_of
@@ -113,6 +113,7 @@ class _CheckpointMetadata(msgspec.Struct, frozen=True, kw_only=True):
     reading: str | UnsetType = UNSET
     """A ``ReadingState`` as JSON."""
     loss_scale: Annotated[int, Meta(ge=SCALE_MIN, le=SCALE_MAX)] | UnsetType = UNSET
+    plan: str | UnsetType = UNSET
 
 
 class Trainer:
@@ -137,6 +138,7 @@ class Trainer:
         self.device = task.device
         self.step = 0
         self.stage = (0, spec.train.steps)
+        self._plan = plan_hash(spec).hex() if spec.plan else UNSET
         self.swarm_gain = 1.0
         self.rate_factor = self._last_rate_factor = 1.0
         self.should_yield: Callable[[], bool] = lambda: False
@@ -351,7 +353,7 @@ class Trainer:
         reading, batches = self.reading(), self._next_batches()
         counts = self._objective.count(batches)
         rate = self.rate_factor * rate_in_run(
-            self.spec.optimizer, self.spec.train.steps, self.step, self.stage
+            self.spec.optimizer, self.spec.train.steps, self.step, self.stage, self.spec.first_step
         )
         rate = scaled_rate(rate, self.swarm_gain)
         return OpenStep(batches, counts, reading, rate, self.swarm_gain, self._replayed())
@@ -370,7 +372,7 @@ class Trainer:
         return [self.task.as_batch(each) for each in self.replay.sequences(self.step)]
 
     def _follow_repair(self) -> None:
-        """The momentum from a loss spike would drive the restored weights straight into the next one."""
+        """The momentum from a spike or an undone plan would drive the restored weights straight back."""
         if self.rate_factor < self._last_rate_factor:
             self._before_update()
             forget_momentum(self._optimizer)
@@ -628,6 +630,7 @@ class Trainer:
             skipped=self.idle_steps or UNSET,
             reading=msgspec.json.encode(self.reading()).decode() if self.reader else UNSET,
             loss_scale=self.precision.loss_scale if self.precision.dtype == "fp16" else UNSET,
+            plan=self._plan,
         )
         vectors = self._vectors()
         copies = {
@@ -650,7 +653,9 @@ class Trainer:
         self.idle_steps = min(header.skipped or 0, self.step)
         self._resume_optimizer()
         self.precision.loss_scale = header.loss_scale or self.precision.loss_scale
-        if self.reader and reading:
+        if header.plan != self._plan and self.spec.is_undoing:
+            self._last_rate_factor = math.inf
+        if self.reader and reading and (header.plan == self._plan or reading.digest == self.reader.digest):
             self.reader.resume(reading)
 
     def inherit(self, metadata: Mapping[str, str], read: Callable[[str], Tensor]) -> None:

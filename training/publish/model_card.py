@@ -331,7 +331,7 @@ def _facts(card: ModelCard, model: HuggingFaceSpec, base: BaseModel) -> Iterator
             yield f"Held-out loss {name}", f"{loss:.4f} per token"
     if card.merge is not None:
         merge = f"{card.merge:,} of {max(card.merge, card.record.merges):,}"
-        since = " since the last change" * bool(card.record.changes)
+        since = " since the last change" * bool(card.record.earlier_plans)
         yield "Exported merge", f"{merge}{since}" if card.merge else "the best one before the last change"
     if (best := card.record.best) is not None:
         which = "the exported one" if best.merge == card.merge else "not the exported model"

@@ -4,12 +4,13 @@ Shape suffixes: R sequences, T tokens, K values of a token's targets.
 """
 
 import re
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import NamedTuple
 
 import numpy as np
 import structlog
+from blake3 import blake3
 from safetensors import SafetensorError, safe_open
 from safetensors.numpy import save
 
@@ -86,6 +87,7 @@ class Pool:
         while kept and sum(each.tokens for each in kept.values()) + arrays["tokens"].size > POOL_TOKENS_MAX:
             del kept[min(kept)]
         facts = {
+            "digest": _digest(arrays.__getitem__),
             "seconds": repr(seconds),
             "replaced_tokens": repr(self.written - sum(each.tokens for each in kept.values())),
             "replaced_seconds": repr(self.seconds - sum(each.seconds for each in kept.values())),
@@ -114,11 +116,17 @@ def _described(path: Path) -> _File:
         with safe_open(path, "numpy") as file:
             sequences, length, _ = file.get_slice("targets").get_shape()
             facts = file.metadata()
-    except (OSError, SafetensorError) as error:
+            if "digest" in facts and facts["digest"] != _digest(file.get_tensor):
+                raise ValueError("its checksum does not match")
+        replaced = int(facts.get("replaced_tokens", 0)), float(facts.get("replaced_seconds", 0))
+        return _File(sequences, length, float(facts["seconds"]), *replaced)
+    except (OSError, SafetensorError, ValueError, KeyError) as error:
         log.warning("a damaged file of replayed texts is skipped", file=str(path), reason=str(error))
         return _File(0, 0, 0.0)
-    replaced = int(facts.get("replaced_tokens", 0)), float(facts.get("replaced_seconds", 0))
-    return _File(sequences, length, float(facts["seconds"]), *replaced)
+
+
+def _digest(array_of: Callable[[str], np.ndarray]) -> str:
+    return blake3(b"".join(array_of(name).tobytes() for name in PackedSequences._fields)).hexdigest(16)
 
 
 def _packed(writings: Sequence[Writing], context: int) -> dict[str, np.ndarray]:

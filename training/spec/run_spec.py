@@ -21,7 +21,7 @@ from gossamer.common.schema_errors import explain, with_default_kinds
 from gossamer.common.user_text import UnreadableText, decode_text, parse_toml
 from gossamer.training.spec.card import CardSpec
 from gossamer.training.spec.earlier import EarlierSpec
-from gossamer.training.spec.follows import FollowsSpec
+from gossamer.training.spec.follows import FollowsSpec, PlanSpec
 from gossamer.training.spec.models import (
     ONE_BYTE_RANK_MAX,
     CustomSpec,
@@ -155,7 +155,9 @@ class RunSpec(Section, frozen=True, dict=True):
     earlier: EarlierSpec | UnsetType = UNSET
     """Only a run that continues another, or starts from an export, has this section."""
     follows: FollowsSpec | UnsetType = UNSET
-    """Only a run that follows a change of plan has this section."""
+    """Only a run whose plan was changed with version 0.8 or 0.9 has this section."""
+    plan: PlanSpec | UnsetType = UNSET
+    """Only a later plan of a run has this section."""
     withdrawals: Annotated[tuple[WithdrawalSpec, ...], Meta(max_length=WITHDRAWALS_MAX)] | UnsetType = UNSET
     """All withdrawals of text, oldest first. Every later plan and every run that continues this one keeps them."""
     card: CardSpec | UnsetType = UNSET
@@ -215,6 +217,16 @@ class RunSpec(Section, frozen=True, dict=True):
     @cached_property
     def stored_bytes(self) -> bytes:
         return cbor.encode(_Versioned(format=FORMAT, spec=msgspec.to_builtins(self)))
+
+    @property
+    def first_step(self) -> int:
+        """The step at which this plan begins."""
+        return min(self.plan.step, self.train.steps - 1) if self.plan else 0
+
+    @property
+    def is_undoing(self) -> bool:
+        """True if the last change of plan is an undo."""
+        return bool(self.plan and self.plan.changes and self.plan.changes[-1].undoes)
 
     @property
     def share_left(self) -> float:
@@ -635,6 +647,7 @@ def spec_from_fields(fields: Table, *, origin: str) -> RunSpec:
         if recipe > RECIPE:
             raise _later_recipe(f"the run spec {origin}", recipe)
         fields = fields | {"recipe": RECIPE}
+    fields = {key: value for key, value in fields.items() if key != "plan"}  # A file describes a new run.
     fields = with_default_kinds(with_defaults(fields, defaults_for(fields)), RunSpec)
     try:
         return msgspec.convert(fields, RunSpec)
@@ -671,12 +684,30 @@ def canonical_bytes(spec: RunSpec) -> bytes:
     return spec.stored_bytes
 
 
+def run_bytes(spec: RunSpec) -> bytes:
+    """Return the canonical bytes of the run of which ``spec`` is a plan."""
+    return spec.plan.first if spec.plan else canonical_bytes(spec)
+
+
 def run_id(spec: RunSpec) -> bytes:
+    return blake3(run_bytes(spec)).digest()
+
+
+def plan_hash(spec: RunSpec) -> bytes:
+    """That of a run's first plan is its id."""
     return blake3(canonical_bytes(spec)).digest()
 
 
+def own_part(spec: RunSpec) -> RunSpec:
+    """Return the steps that a later plan governs, as the spec of a run that begins with them."""
+    if not spec.plan:
+        return spec
+    train = msgspec.structs.replace(spec.train, steps=spec.train.steps - spec.first_step)
+    return msgspec.structs.replace(spec, plan=UNSET, train=train)
+
+
 def first_run_id(spec: RunSpec) -> bytes:
-    """Return the id under which the run is found and joined. A change of plan keeps it."""
+    """Return the id under which the run is found and joined. Only with ``follows`` is that not its own."""
     return blake3(spec.follows.first).digest() if spec.follows else run_id(spec)
 
 

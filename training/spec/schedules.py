@@ -12,7 +12,9 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import overload
 
-from gossamer.training.spec.run_spec import RunSpec, SpecError
+from msgspec.structs import replace
+
+from gossamer.training.spec.run_spec import RunSpec, SpecError, own_part
 from gossamer.training.spec.sections import PHASE_MERGES_MAX, PhaseSpec, SchedulePreset
 
 SPARSE = 0.2
@@ -37,9 +39,24 @@ class EvenPoints(Sequence[float]):
     def __getitem__(self, index: slice) -> tuple[float, ...]: ...
     def __getitem__(self, index: int | slice) -> float | tuple[float, ...]:
         numbers = range(1, self.total + 1)[index]
-        if isinstance(numbers, int):
-            return numbers / self.total
-        return tuple(number / self.total for number in numbers)
+        return self._at(numbers) if isinstance(numbers, int) else tuple(map(self._at, numbers))
+
+    def _at(self, number: int) -> float:
+        return number / self.total
+
+
+@dataclass(frozen=True, slots=True)
+class LaterPoints(EvenPoints):
+    """Those of a later plan: ``passed`` evenly spaced ones in the first ``share`` of the run, and then its own."""
+
+    passed: int
+    share: float
+    own: Sequence[float]
+
+    def _at(self, number: int) -> float:
+        if number <= self.passed:
+            return self.share * number / self.passed
+        return 1 - (1 - self.share) * (1 - self.own[number - self.passed - 1])
 
 
 @dataclass(frozen=True, slots=True)
@@ -52,6 +69,10 @@ class Schedule:
     @classmethod
     def of(cls, spec: RunSpec) -> Schedule:
         steps, every_steps = spec.train.steps, spec.exchange.every_steps
+        if spec.plan:
+            own, share, passed = cls.of(own_part(spec)), spec.first_step / steps, spec.plan.point
+            later = tuple(replace(each, until=1 - (1 - share) * (1 - each.until)) for each in own.phases)
+            return cls(later, LaterPoints(passed + len(own.merge_points), passed, share, own.merge_points))
         phases = spec.schedule.phases or _preset_phases(spec.schedule.preset, steps, every_steps)
         if spec.is_custom:
             # Each merge record then states the swarm's step, to within ``every_steps``.

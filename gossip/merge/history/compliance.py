@@ -14,7 +14,7 @@ from gossamer.gossip.merge.messages import MergeRecord
 from gossamer.gossip.merge.rules.blob_sizes import MergeRules
 from gossamer.gossip.merge.rules.record import RecordRefused
 from gossamer.gossip.merge.rules.stewards import decisions_in, decisions_to_carry, new_rollback
-from gossamer.gossip.stewards.decisions import Decisions, ForgedDecision
+from gossamer.gossip.stewards.decisions import Decisions, ForgedDecision, plan_among
 from gossamer.gossip.stewards.messages import CancelRollBack, RollBack
 from gossamer.gossip.stewards.stewardship import Stewardship
 
@@ -44,6 +44,11 @@ class Compliance:
         rollback = new_rollback(self.carried, self.stewardship.known)
         return rollback if rollback and rollback.height < self._chain.current_round.height else None
 
+    @property
+    def has_pending_plan(self) -> bool:
+        """True if a plan is decided that this node's branch has yet to take up."""
+        return self.stewardship.known.plan != plan_among(self._chain.current_round.decisions)
+
     def learn_from(self, record: MergeRecord) -> None:
         """Raises RecordRefused if a decision is forged."""
         try:
@@ -53,7 +58,7 @@ class Compliance:
 
     def allows(self, point: int) -> bool:
         """Return whether the run may have reached the merge point ``point`` by now."""
-        point_max = self.stewardship.point_max(self._rules.points, CLOCK_SLACK_S)
+        point_max = self.stewardship.point_max(self._rules.last_point, CLOCK_SLACK_S)
         return point <= max(self._chain.current_round.point, point_max)
 
     def is_rollback(self, record: MergeRecord) -> bool:
@@ -69,7 +74,7 @@ class Compliance:
 
     def refusal(self, branch: Sequence[MergeRecord]) -> str:
         """Return why this member must not move to the last of ``branch``, or an empty string. Raises RecordRefused."""
-        if not self.stewardship.has_stewards:
+        if not self.stewardship.has_deciders:
             return ""
         self.learn_from(branch[-1])
         if not decisions_in(branch[-1], self._rules).covers(self.carried.entries):

@@ -69,6 +69,7 @@ from gossamer.gossip.merge.rules.record import (
     record_hash,
     require,
 )
+from gossamer.gossip.merge.rules.stewards import point_with
 from gossamer.gossip.merge.rules.validation import check_record
 from gossamer.gossip.merge.timeouts import MergeTimeouts
 from gossamer.gossip.messages import BlobRef
@@ -184,7 +185,9 @@ class Proposal:
         self._witnesses = frozenset(liveness.witnesses)
         self._absent = sorted(liveness.absent)
         self._shape = shape
-        self._moved = shape.partitions_to_merge(round_.point, point, height=round_.height)
+        self._moved = shape.partitions_to_merge(
+            round_.point, point, height=round_.height, points=round_.points
+        )
         self._timeouts = timeouts
         self._signer = signer
 
@@ -355,7 +358,7 @@ class Proposal:
             repairs=self._restore.repairs,
             rotation=self._shape.rules.agreed_rotation,
         )
-        point = self._point if self._restore.point is None else min(self._restore.point, self._point)
+        point = record.point if self._restore.point is None else min(self._restore.point, record.point)
         return self._propose(replace(record, review=review, point=point), self._restore.holders[:HOLDERS_MAX])
 
     # --- planning ---------------------------------------------------------------------------------------------
@@ -437,7 +440,7 @@ class Proposal:
             run=self.round.run,
             parent=self.round.parent,
             height=self.round.height,
-            point=self._point,
+            point=point_with(self._point, self.round, self._decisions, self._shape.rules),
             ballot=self._ballot,
             contributors=contributors,
             results=list(results),

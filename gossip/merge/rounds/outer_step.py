@@ -75,7 +75,9 @@ class OuterStep:
     async def contribute(self, round_: MergeRound, point: int) -> SignedContribution | None:
         """1. Encode this member's progress, and send it to the partitions' owners. Raises GossamerError or OSError."""
         async with self._contribution_lock:
-            moved = self._shape.partitions_to_merge(round_.point, point, height=round_.height)
+            moved = self._shape.partitions_to_merge(
+                round_.point, point, height=round_.height, points=round_.points
+            )
             if not self.has_contributed and not await self._offers.takes_part(point, moved):
                 return None
             self._last_round = round_.parent if self._shape.rules.is_last_point(point) else None
@@ -181,7 +183,7 @@ class OuterStep:
     def can_close(self) -> bool:
         """Return False if this node's contribution to the current round is too old and coarse for the final merge."""
         return not (
-            self._shape.closing and self.has_contributed and self._offered_at < self._shape.rules.points
+            self._shape.closing and self.has_contributed and self._offered_at < self._shape.rules.last_point
         )
 
     def note_plan(self, contributors: list[SignedContribution]) -> None:

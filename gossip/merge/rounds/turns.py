@@ -31,7 +31,7 @@ from gossamer.gossip.merge.rounds.combiner import Combiner
 from gossamer.gossip.merge.rounds.member import MergeMember
 from gossamer.gossip.merge.rounds.outer_step import OuterStep
 from gossamer.gossip.merge.rules.record import MergeRound, input_bytes, may_begin_fork
-from gossamer.gossip.merge.rules.stewards import decisions_to_carry
+from gossamer.gossip.merge.rules.stewards import decisions_to_carry, open_points
 from gossamer.gossip.notifier import ChangeNotifier
 from gossamer.p2p.transport import PeerDown, PeerId
 
@@ -127,7 +127,7 @@ class ProposerTurns:
             if self._combiner.is_ready:
                 self._rotation.model_bytes = sum(self._shape.weights)
                 self._rotation.want(now_s)
-            elif self._combiner.is_outrun:
+            elif self._combiner.is_outrun or self._must_reopen:
                 self._rotation.want(now_s)
             if self._failed_with is not None and self._failed_with != self._attendance.for_proposal(
                 self._interrupted_voters
@@ -142,6 +142,15 @@ class ProposerTurns:
                 await self._propose()
             else:
                 await self._wait_for_change(wait_s)
+
+    @property
+    def _open_points(self) -> float:
+        return open_points(self._chain.current_round, self._compliance.stewardship.known, self._shape.rules)
+
+    @property
+    def _must_reopen(self) -> bool:
+        """True if no merge would come due to take up a plan."""
+        return self._chain.current_round.point >= self._open_points
 
     def _turn_s(self, now_s: float) -> float:
         if not self._rotation.is_wanted:
@@ -175,10 +184,8 @@ class ProposerTurns:
         return self._rotation.is_unscheduled or self._shape.rules.is_last_point(point)
 
     def holds_back(self) -> bool:
-        """Return whether merges wait in order to heal a fork, to avoid one, or for a change of plan."""
-        # The change waits for a merge that has begun, so that one must go on.
-        awaits_change = self._compliance.stewardship.holds_merges and not self._step.has_contributed
-        if awaits_change or self._rivals.holds_back():
+        """Return whether merges wait in order to heal a fork, or to avoid one."""
+        if self._rivals.holds_back():
             return True
         return not self.is_urgent and (self._standby.awaits_company() or self._attendance.may_be_cut_off())
 
@@ -218,6 +225,8 @@ class ProposerTurns:
         round_ = self._chain.current_round
         restore = self._guard.wanted_restore(round_)
         combined = None if restore else await self._combiner.proposal(round_)
+        if self._compliance.has_pending_plan:
+            combined = None  # Its rival may have taken up the plan, and would not follow.
         stewardship = self._compliance.stewardship
         if round_.parent != self._chain.head or stewardship.is_blocked:
             return
@@ -263,7 +272,8 @@ class ProposerTurns:
 
     def _point_to_propose(self, round_: MergeRound, absent: frozenset[PeerId]) -> int:
         """A merge that stays at the parent's point covers the whole model."""
-        point = self._rotation.point(round_)
+        if (point := self._rotation.point(round_)) >= self._open_points:
+            return round_.point
         if self._shape.rules.is_last_point(point):
             return point if self._step.can_close() else round_.point  # The next round takes new snapshots.
         # The absent voters may have merged all shards of this side's contributions. If this branch began with only one

@@ -21,6 +21,12 @@ class Precision(IntEnum):
     EXACT = 2
 
 
+@dataclass(slots=True)
+class KnownPlan:
+    points: int = 0
+    """The last merge point of the latest plan that this member knows of, or 0 before any change."""
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class MergeRules:
     """The part of a run's merge rules (``node.rules.merge_rules``) that the merge protocol reads."""
@@ -32,7 +38,9 @@ class MergeRules:
     period_s: float = 60.0
     """Approximate time between merges. A member that is silent for a few periods is no longer waited for."""
     points: int = 0
-    """Number of scheduled merge points."""
+    """Number of scheduled merge points in the first plan."""
+    plan: KnownPlan = field(default_factory=KnownPlan, compare=False)
+    """What this member acts on. Whether a record is valid depends only on the plan that it and its parent name."""
     shared_init: bool = False
     """True if all members start from the same weights, so that even the first merge can use updates."""
     adaptive: bool = False
@@ -43,18 +51,23 @@ class MergeRules:
     """True if owners report the dispersion of their inputs."""
     stewards: tuple[str, ...] = ()
     """The stewards that the spec names. Without any, the members vote."""
+    founder: str = ""
     first_run: bytes = b""
-    """After a change of plan, the run for which lasting decisions are signed."""
+    """After a ``ChangePlan``, the run for which lasting decisions are signed."""
     weighting: Weighting = field(default_factory=Weighting)
+
+    @property
+    def last_point(self) -> int:
+        return self.plan.points or self.points
 
     def is_last_point(self, point: int) -> bool:
         """Return whether no scheduled merge follows. In a custom schedule, training may still go on."""
-        return 0 < self.points <= point
+        return 0 < self.last_point <= point
 
     @property
     def early_end_point(self) -> int:
         """The point of a final merge that the members or a steward have asked for, although planned work was left."""
-        return self.points + 1
+        return self.last_point + 1
 
     @property
     def earns_vote(self) -> bool:
@@ -114,13 +127,15 @@ class MergeShape:
     def partitions(self) -> int:
         return len(self.weights)
 
-    def partitions_to_merge(self, before: int, point: int, *, height: int) -> tuple[int, ...]:
+    def partitions_to_merge(
+        self, before: int, point: int, *, height: int, points: int = 0
+    ) -> tuple[int, ...]:
         """Return the partitions, ascending, that a record at ``point`` averages if its parent is at ``before``.
 
         Shards rotate by height, not by point: late merges pass several points at once and could keep skipping
-        the same shards.
+        the same shards. ``points`` is the last point, if the parent names a later plan.
         """
-        if height == 1 or point <= before or point >= self.rules.points:
+        if height == 1 or point <= before or point >= (points or self.rules.points):
             return tuple(range(self.partitions))
         return self.shard_at(height)
 

@@ -117,18 +117,20 @@ def combined_point(own: BranchHead, combination: Combination, rules: MergeRules)
 
     An end holds if its branch is kept, and has done the planned work or has half of the members that trained apart.
     Among strangers, a refused branch changes nothing, and a later point counts only if it replaces the own branch.
+    The point of a branch with another plan does not count.
     """
     earlier, later = sorted((own, combination.branch), key=lambda head: head.point)
-    if is_refusal(combination, rules):
+    points = own.points or rules.points
+    if is_refusal(combination, rules) or own.points != combination.branch.points:
         return own.point
     if rules.distrusts_branches and combination.kept == "both" and later is not own:
         return own.point
-    if rules.is_last_point(earlier.point) == rules.is_last_point(later.point):
+    if not 0 <= earlier.point < points <= later.point:
         return later.point
     is_kept = combination.kept in ("both", "own" if later is own else "other")
     leads = [ended.tokens - going.tokens for ended, going in work.side_by_side(later.work, earlier.work)]
     has_half = sum(lead > 0 for lead in leads) >= sum(lead < 0 for lead in leads)
-    return later.point if is_kept and (later.point == rules.points or has_half) else earlier.point
+    return later.point if is_kept and (later.point == points or has_half) else earlier.point
 
 
 def check_combination(

@@ -45,7 +45,7 @@ from gossamer.gossip.merge.rules import work
 from gossamer.gossip.merge.rules.blob_sizes import MergeRules, MergeShape
 from gossamer.gossip.merge.rules.standings import admitted, next_standings
 from gossamer.gossip.messages import BlobRef
-from gossamer.gossip.stewards.decisions import Decisions
+from gossamer.gossip.stewards.decisions import Decisions, plan_among
 from gossamer.gossip.stewards.messages import Decision
 from gossamer.p2p.identity.keys import Signer
 from gossamer.p2p.transport import PeerId
@@ -93,7 +93,7 @@ class MergeRound:
     point: int
     """The parent's merge point, a lower bound for this round's."""
     roster: tuple[RosterEntry, ...]
-    """Empty at genesis, unless the run follows a change of plan."""
+    """Empty at genesis, unless the run follows a ``ChangePlan``."""
     participants_total: int
     results: tuple[BlobRef, ...] = ()
     """The parent's results; empty at genesis."""
@@ -139,7 +139,13 @@ class MergeRound:
             results=list(self.results),
             work=list(self.work),
             repairs=self.repairs or UNSET,
+            points=self.points or UNSET,
         )
+
+    @cached_property
+    def points(self) -> int:
+        """The last merge point if the parent names a later plan, and otherwise 0."""
+        return plan.points if (plan := plan_among(self.decisions)) else 0
 
     @property
     def is_genesis(self) -> bool:
@@ -151,7 +157,7 @@ class MergeRound:
         return self.voters(absent=())
 
     def decisions_under(self, rules: MergeRules) -> Decisions:
-        return Decisions(self.run, rules.stewards, self.decisions, rules.first_run)
+        return Decisions(self.run, rules.stewards, self.decisions, rules.first_run, rules.founder)
 
     def voters(self, absent: Collection[str]) -> frozenset[PeerId]:
         """Return the roster without ``absent``. If this is empty, the record has to name its own electorate."""

@@ -50,12 +50,7 @@ def check_record(record: MergeRecord, round_: MergeRound, shape: MergeShape, sig
         check_combination(record, record.combines, round_, shape)
         return
     require(record.height == round_.height, "malformed", "a record at the wrong height")
-    require(
-        by_steward or record.point >= round_.point,
-        "malformed",
-        "a record that goes back to an earlier merge point",
-    )
-    moved = shape.partitions_to_merge(round_.point, record.point, height=round_.height)
+    moved = shape.partitions_to_merge(round_.point, record.point, height=round_.height, points=round_.points)
     has_turn = record.moved == list(moved)
     require(has_turn, "malformed", "a record that merges the wrong partitions")
     _check_results(record, shape)

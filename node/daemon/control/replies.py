@@ -62,7 +62,6 @@ def describe_contact(contact: Contact, name: str) -> NodeStatus:
         ],
         blocked={str(peer): reason for peer, reason in contact.reputation.block_list.items()},
         stewards=status_of(contact.stewardship),
-        is_changing=contact.is_following,
         first_run_id=contact.first_run_id.hex(),
         notice=notice_of(contact.stewardship),
         refusals=contact.refusals(),

@@ -116,7 +116,7 @@ class PostNotice(Params, frozen=True):
 
 
 class Change(Params, frozen=True):
-    """``change`` -> {run, steps}: move the swarm to the canonical ``spec``, which follows step ``done`` of ``run``.
+    """``change`` -> {run, steps}: give ``run`` the canonical ``spec`` as its plan after step ``done``.
 
     With ``undo``, return to the weights and the plan from before the last change instead.
     """
@@ -125,6 +125,10 @@ class Change(Params, frozen=True):
     spec: bytes = b""
     done: Annotated[int, Meta(ge=0)] = 0
     undo: bool = False
+    plan: bytes = b""
+    """The hash of the plan to replace. The request fails if another one is in force."""
+    rate: Annotated[float, Meta(gt=0, le=1e6)] | None = None
+    """The learning rate in ``spec``, if a user has chosen it."""
 
 
 class Rollback(Params, frozen=True):

@@ -50,9 +50,9 @@ class MergeMarks:
         self._height = 0
 
     def add(self, height: int, step: int) -> None:
-        """Note the latest merge. If one was missed or there are too many, none are marked from then on."""
+        """Note the latest merge. If the first was missed or there are too many, none are marked from then on."""
         if height > self._height:
-            is_markable = height == len(self.steps) + 1 <= MERGE_MARKS_MAX
+            is_markable = height <= MERGE_MARKS_MAX and (height == 1 or self.steps)
             self.steps = [*self.steps, step] if is_markable else []
             self._height = height
 
@@ -149,9 +149,7 @@ class Dashboard:
         for node in self._nodes:
             status = node.status
             if status is not None and status.last_merge is not None and node.up and not node.alone:
-                self._merges.add(
-                    status.last_merge.height, min(status.chart_step, status.steps_total or status.step)
-                )
+                self._merges.add(status.last_merge.height, status.progress)
 
     def _message(self, curves: dict[str, Points], *, everything: bool) -> bytes:
         message = DashboardEvent(

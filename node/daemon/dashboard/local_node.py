@@ -4,7 +4,10 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any
 
+from msgspec.structs import replace
+
 from gossamer.gossip.disk import Disk
+from gossamer.node.curve.history import CURVE_FILE, Curve
 from gossamer.node.daemon.control.socket import Finish, GetStatus, MakeInvite, Pause, Resume, Start
 from gossamer.node.daemon.dashboard.samples import (
     GeneratedSample,
@@ -19,9 +22,12 @@ from gossamer.node.daemon.dashboard.side_by_side import SideBySide
 from gossamer.node.daemon.monitoring.activity import ACTIVITY
 from gossamer.node.daemon.monitoring.progress_log import export_command
 from gossamer.node.daemon.startup import Startup
+from gossamer.node.history.earlier_plans import EarlierPlans
+from gossamer.node.history.run_history import RunHistory, read_history
 from gossamer.node.params import Params
 from gossamer.node.result.examples import read_examples
 from gossamer.node.status import NodeStatus, phase_text
+from gossamer.training.spec.run_spec import RunSpec
 
 REQUESTS: dict[str, tuple[str, Params]] = {
     "pause": ("pause", Pause()),
@@ -59,6 +65,7 @@ class LocalNodeSource:
     def __init__(self, startup: Startup, disk: Disk, adapt_commands: Callable[[str], str]) -> None:
         self._startup = startup
         self._disk = disk
+        self._stored: tuple[RunHistory, Curve] | None = None
         self._side_by_side = SideBySide(partial(self._request, "chat"), self._status, adapt_commands)
 
     @property
@@ -76,8 +83,29 @@ class LocalNodeSource:
         status: NodeStatus = await self._request("status", GetStatus())
         return status
 
+    async def _as_stored(self, status: NodeStatus, spec: RunSpec) -> tuple[NodeStatus, RunHistory]:
+        """Show a node that is starting with the figures that it had when it stopped."""
+        if self._stored is None:
+            self._stored = (
+                await read_history(self._disk),
+                await CURVE_FILE.load(self._disk) or Curve(),
+            )
+        history, curve = self._stored
+        history.plans = EarlierPlans.of(spec)
+        stored = replace(
+            status,
+            step=history.own_steps,
+            run_step=None if spec.is_custom else history.progress,
+            steps_total=0 if spec.is_custom else spec.train.steps,
+            unit="record" if spec.privacy else spec.model.unit,
+            curve=curve.summary(),
+        )
+        return history.whole(stored), history
+
     async def poll(self) -> Sequence[MonitoredNode]:
         status, history, spec = await self._status(), self._startup.history, self._startup.spec
+        if spec is not None and status.phase == "starting":
+            status, history = await self._as_stored(status, spec)
         actions, export = actions_offered(status), ""
         if spec is not None and not status.is_keeper and status.phase not in ("starting", "rendezvous"):
             actions += chat_actions(spec, chats=status.chats)

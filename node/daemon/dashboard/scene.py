@@ -124,7 +124,6 @@ class Scene(msgspec.Struct, frozen=True, kw_only=True):
     run: str = ""
     run_id: str = ""
     """The page starts afresh when it changes. A change of plan keeps it."""
-    is_changing: bool = False
     """True while the node leaves a plan."""
     change_marks: Sequence[int] = ()
     doing: str = ""
@@ -192,7 +191,6 @@ def scene_of(nodes: Sequence[MonitoredNode], adapt_commands: Callable[[str], str
         remaining="" if slowest is None else remaining_text(slowest),
         run=first.run_name,
         run_id=(swarm or statuses)[0].first_run_id or (swarm or statuses)[0].run_id,
-        is_changing=first.is_changing,
         change_marks=first.change_marks,
         is_finished=first.phase == "finished",
         is_paused=first.pause is not None,

@@ -17,6 +17,7 @@ from gossamer.node.daemon.monitoring.series import readings
 from gossamer.node.daemon.monitoring.tensorboard import EventFile, Scalar
 from gossamer.node.history.run_history import HISTORY_FILE, RunHistory
 from gossamer.node.home.disk import LocalDisk
+from gossamer.node.rules.plans import rank_of
 from gossamer.node.status import NodeStatus, members_by_state
 from gossamer.training.spec.run_spec import RunSpec, first_run_id
 
@@ -48,7 +49,7 @@ class HistoryRecorder:
         self,
         history: RunHistory,
         *,
-        spec: RunSpec,
+        spec: Callable[[], RunSpec],
         chain: MergeChain | None,
         folder: Path,
         wall_time_s: Callable[[], float],
@@ -57,7 +58,9 @@ class HistoryRecorder:
         self._spec = spec
         self._chain = chain
         self._disk = LocalDisk(folder)
-        first = folder.with_name(first_run_id(spec).hex()[: len(folder.name)]) if spec.follows else folder
+        first = (
+            folder.with_name(first_run_id(spec()).hex()[: len(folder.name)]) if rank_of(spec()) else folder
+        )
         self._events = EventFile.of_run(first)
         self._last: dict[str, Scalar] | None = None
         self._wall_time_s = wall_time_s
@@ -67,9 +70,10 @@ class HistoryRecorder:
     def annotate(self, status: NodeStatus) -> NodeStatus:
         """Bring the history up to ``status``, and return the status as that of the whole run."""
         history = self.history
+        history.plans.spec = self._spec()
         if status.phase != "starting":  # Until then, the checkpoint and the chain may be partly loaded.
             if self._chain is not None:
-                history.count_merges(self._chain, self._spec)
+                history.count_merges(self._chain, self._spec())
             history.observe(status)
             if status.reading and history.epochs:
                 status = replace(status, reading=replace(status.reading, epochs=history.epochs))

@@ -85,7 +85,7 @@ def may_sleep(status: NodeStatus, *, saves_battery: bool = False) -> bool:
     if saves_battery:
         return status.pause is None or status.pause.stage != "pausing"
     if status.is_keeper or (
-        status.pause and (status.pause.cause == "hours" or status.pause.yields_to == "gpu")
+        status.pause and (status.pause.cause in ("hours", "plan") or status.pause.yields_to == "gpu")
     ):
         return status.phase == "finished"  # Until then, it trains again later, or others rely on it.
     if status.pause is not None:

@@ -30,11 +30,6 @@ class ServiceManager:
         if self._address:
             self._notify(f"EXTEND_TIMEOUT_USEC={timeout_s * 10**6}", _status_line(status))
 
-    def report_moving(self, *, timeout_s: int) -> None:
-        """Lengthen the watchdog's interval until ``run``, because this process is about to start another node."""
-        if self._address and self._watchdog_s:
-            self._notify(f"WATCHDOG_USEC={timeout_s * 10**6}")
-
     async def run(self, status: Callable[[], str]) -> None:
         if not self._address:
             return

@@ -25,6 +25,9 @@ from gossamer.node.weights.defense.kept_heights import (
     retained_heights,
 )
 
+UNDOS_MAX = 8
+"""A steward keeps the merges from before this many changes of plan."""
+
 log = structlog.get_logger()
 
 
@@ -33,6 +36,8 @@ class Kept(msgspec.Struct, frozen=True):
     step: int
     point: int = 0
     is_interim: bool = False
+    plans: tuple[str, ...] = ()
+    """The hashes of the plans that a change has replaced after this merge. An undo returns to it."""
 
 
 class _Stored(msgspec.Struct, frozen=True):
@@ -115,6 +120,24 @@ class KeptMerges:
             kept = Kept(merge, self._node.step, record.point, is_interim=not is_lasting)
             self._offered_in.send_nowait((kept, _is_rollback(record)))
 
+    async def keep_for_undo(self, record: MergeRecord, plan: str) -> None:
+        merge = RollbackVote(height=record.height, results=tuple(record.results), after=0)
+        self._pin(merge)
+        async with self._lock:
+            try:
+                await self._store.sync(*merge.results)
+            except (GossamerError, OSError) as error:
+                log.warning("this node will not be able to undo the change of plan", why=str(error))
+                return await self._release([merge])
+            same = [kept for kept in self.merges if kept.merge == merge]
+            plans = (*(each for kept in same for each in kept.plans), plan)
+            others = [kept for kept in self.merges if kept.merge.height != merge.height]
+            new = Kept(merge, self._node.step, record.point, plans=plans)
+            await self._replace(self._retained(sorted([*others, new], key=lambda kept: kept.merge.height)))
+
+    def before_change_of(self, plan: str) -> Kept | None:
+        return next((kept for kept in reversed(self.merges) if plan in kept.plans), None)
+
     def _capacity(self, results: Sequence[BlobRef]) -> int:
         return capacity_for(_size_of(results), self._store.statistics().quota_bytes)
 
@@ -125,7 +148,8 @@ class KeptMerges:
             # A merge at this height or above is from an abandoned branch.
             earlier = [kept for kept in self.merges if kept.merge.height < merge.height]
             self._good = [good for good in self._good if good.height < merge.height]
-            if len(earlier) > self._capacity(merge.results):
+            new = next((kept for kept in self.merges if kept.merge == merge and kept.plans), new)
+            if sum(not kept.plans for kept in earlier) > self._capacity(merge.results):
                 # The last good merge already exceeds the capacity, so make room first.
                 earlier = self._retained([*earlier, new])[:-1]
                 await self._replace(earlier)
@@ -157,13 +181,14 @@ class KeptMerges:
             interim=[kept.merge.height for kept in candidates if kept.is_interim],
             capacity=self._capacity(newest.merge.results),
         )
-        return [kept for kept in candidates if kept.merge.height in heights]
+        for_undo = [kept for kept in candidates if kept.plans][-UNDOS_MAX:]
+        return [kept for kept in candidates if kept.merge.height in heights or kept in for_undo]
 
     async def free_space(self) -> bool:
         """Give up the oldest kept merge, or the last good one if no other is left. Return whether there was one."""
         async with self._lock:
             others = [kept for kept in self.merges if kept.merge.height != self.last_good_height]
-            dropped = (others or self.merges)[:1]
+            dropped = sorted(others or self.merges, key=lambda kept: bool(kept.plans))[:1]
             await self._replace([kept for kept in self.merges if kept not in dropped])
             return bool(dropped)
 

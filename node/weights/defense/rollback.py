@@ -24,7 +24,7 @@ from gossamer.node.home.folder import runtime_fix_for
 from gossamer.node.mode import Mode
 from gossamer.node.node import Node
 from gossamer.node.peers.stewards import check_steward
-from gossamer.node.status import KeptMerge, RollbackStatus
+from gossamer.node.status import KeptMerge, RollbackStatus, cannot_undo
 from gossamer.node.weights.defense.kept_merges import Kept, KeptMerges
 
 POLL_S = 1.0
@@ -52,9 +52,10 @@ class Rollbacks:
 
     async def run(self) -> None:
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(
-                self._follow_stewards if self._stewardship.has_stewards else self._follow_votes
-            )
+            if self._stewardship.has_deciders:
+                nursery.start_soon(self._follow_stewards)
+            if not self._stewardship.has_stewards:
+                nursery.start_soon(self._follow_votes)
             await self.kept.run()
 
     async def _follow_stewards(self) -> None:
@@ -133,6 +134,14 @@ class Rollbacks:
             ) from error
         self._votes.own_rollback = self.kept.vote
         self._node.publish_heartbeat()
+        self._node.changed.notify()
+
+    def undo(self, plan: str, points: int) -> None:
+        """Return to the merge after which ``plan`` was replaced, and leave the schedule. Raises GossamerError."""
+        if (kept := self.kept.before_change_of(plan)) is None:
+            raise cannot_undo()
+        digest = results_digest(kept.merge.results)
+        self._stewardship.decide(RollBack(height=kept.merge.height, point=points, results=digest))
         self._node.changed.notify()
 
     def _decide(self, height: int | None, *, repairs: int = 0) -> None:

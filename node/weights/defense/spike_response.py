@@ -19,6 +19,7 @@ from gossamer.node.curve.warning import is_diverging, rise_warning
 from gossamer.node.mode import Mode
 from gossamer.node.node import Node
 from gossamer.node.progress.curve_recorder import CurveRecorder
+from gossamer.node.rules.plans import changes_of, last_undoable
 from gossamer.node.weights.defense.kept_merges import KeptMerges
 from gossamer.node.weights.defense.rollback import Rollbacks
 
@@ -41,7 +42,7 @@ class SpikeResponse:
         initial_loss: Callable[[], float | None],
         loss_of: Callable[[Sequence[BlobRef]], Awaitable[float]],
     ) -> None:
-        self._spec = node.spec
+        self._node = node
         self._stewardship = node.contact.stewardship
         self._recorder = recorder
         self._chain = chain
@@ -134,18 +135,18 @@ class SpikeResponse:
     @property
     def _way_back(self) -> str:
         height = self._last_good_height
-        if self._spec.follows and not height:
+        if last_undoable(self._node.spec) and not height:
             return "To return to the weights from before the change of plan: gossamer train change --undo"
         return f"To return to the last good merge: gossamer merge rollback {height}" if height else ""
 
     def _lower_rate_advice(self) -> str:
         curve = self._recorder.curve
-        if self._spec.follows:
+        if changes_of(self._node.spec):
             return "To lower the rate: gossamer train change --learning-rate RATE"
         if curve.best is None or curve.best.point.height not in curve.spikes.good_heights:
             return "To lower the rate, start a new run with --learning-rate"
         factor = rate_factor(self._chain.current_round.repairs + 1)
         return (
             "To go on at a lower rate, stop all members and run: gossamer train continue rest.toml --remaining"
-            f" --which best --learning-rate {factor * self._spec.optimizer.learning_rate:.2g}"
+            f" --which best --learning-rate {factor * self._node.spec.optimizer.learning_rate:.2g}"
         )

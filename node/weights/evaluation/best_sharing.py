@@ -25,6 +25,7 @@ from gossamer.node.curve.storage import best_path
 from gossamer.node.mode import Mode
 from gossamer.node.node import Node
 from gossamer.node.progress.curve_recorder import CurveRecorder
+from gossamer.node.rules.plans import rank_of
 from gossamer.node.state.weight_files import decode_weights
 from gossamer.node.status import CurvePoint, MergeReport
 from gossamer.node.trainer.handle import TrainerHandle
@@ -178,7 +179,7 @@ class BestSharing:
         head = self._chain.head_record
         if (
             head is None
-            or not (0 if self._node.spec.follows else 1) <= offer.height < head.record.height
+            or not (0 if rank_of(self._node.spec) else 1) <= offer.height < head.record.height
             or offer.height in undone_heights(self._chain)
         ):
             return False

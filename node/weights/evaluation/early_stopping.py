@@ -50,7 +50,7 @@ class EarlyStopping:
         self._is_requested = False
         self._stewardship = node.contact.stewardship
         self.requests: EndRequests = (
-            DecidedEnd(self._stewardship, rules.points) if node.spec.stewards else FinishRequests(node)
+            DecidedEnd(self._stewardship, rules) if node.spec.stewards else FinishRequests(node)
         )
         self._takes_requests = not node.spec.is_custom and schedule.is_final(len(schedule.merge_points))
 

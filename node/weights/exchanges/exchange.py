@@ -44,7 +44,6 @@ class Exchanger:
         self._trainer = trainer
         self._rule = spec.exchange.rule
         self._outliers = spec.outliers
-        self._schedule = Schedule.of(spec)
         self._puller = puller
         self._rng = swarm.rng
         self._partners = partners
@@ -65,7 +64,7 @@ class Exchanger:
     async def exchange(self, due: Exchange) -> None:
         """Pull and mix the fragment, with the scheduled probability. Failures are counted and logged, never raised."""
         rule, epoch = self._rule, self._weights_epoch
-        phase = self._schedule.at(due.step / self._trainer.spec.train.steps)
+        phase = Schedule.of(self._trainer.spec).at(due.step / self._trainer.spec.train.steps)
         if self._rng.random() >= phase.probability:
             return
         chosen = self._partners.choose(phase.peers)

@@ -97,7 +97,6 @@ class PairExchanger:
         self._outer = spec.outer
         self._codec = WEIGHT_CODECS[spec.exchange.wire]
         self._every_steps = spec.exchange.every_steps
-        self._schedule = Schedule.of(spec)
         self._swarm = swarm
         self._trainer = trainer
         self._store = store
@@ -140,7 +139,7 @@ class PairExchanger:
         """Meet one member, as initiator or responder. Failures are counted and logged, never raised."""
         if (
             self._swarm.rng.random()
-            >= self._schedule.at(due.step / self._trainer.spec.train.steps).probability
+            >= Schedule.of(self._trainer.spec).at(due.step / self._trainer.spec.train.steps).probability
         ):
             return
         if self._meeting is None and self._swarm.rng.random() < 0.5:

@@ -69,7 +69,7 @@ class MovePlanner:
     tokens_elsewhere: int | None = None
     """This node's count on another branch, which has merged an offer from before the base (see ``strays``)."""
     brings_steps: bool = False
-    """True if the node has steps from before a change of plan. Other steps on the initial weights are worth little."""
+    """True if it has steps from before a ``ChangePlan``. Other steps on the initial weights are worth little."""
 
     def plan(self, record: MergeRecord, *, keeps_progress: bool = True) -> list[ShardMove]:
         """Return the move of each shard to ``record``."""

@@ -98,11 +98,9 @@ class ClosingMerges:
         return self._pace.is_too_slow_to_serve()
 
     def precision(self, point: int) -> Precision:
-        shape, progress = self._host.shape, self._host.progress
+        shape = self._host.shape
         is_last = self._leaving is not None or self._node.pause.is_active or shape.rules.is_last_point(point)
-        # Later contributions weigh far less than a brought branch, so they could not make up for its error.
-        brings_branch = progress.has_brought_branch and progress.settled < 0
-        if not (shape.closing and (is_last or brings_branch)):
+        if not (shape.closing and is_last):
             return Precision.USUAL
         if self._leaving is not None:
             return self._best_within(LEAVING_FINE_S)

@@ -203,18 +203,6 @@ class LiveWeights:
             if (change := self._change(move, is_named=True)).merge is not None:
                 await self._trainer.in_background(partial(self._trainer.prepare, change))
 
-    async def bring(self, change: Tensor, tokens: Sequence[int]) -> None:
-        """Add steps from before a change of plan, which have these ``tokens`` in each shard, as unmerged progress."""
-
-        def add() -> None:
-            with self._trainer.exclusively():
-                self._trainer.add(None, change)
-                for shard, count in zip(self.progress.shards, tokens, strict=True):
-                    shard.settled -= count
-
-        async with self.lock:
-            await self._trainer.between_steps(add)
-
     async def discard_progress(self) -> None:
         """Set the live weights to the global weights, if there are any."""
         async with self.lock:

@@ -33,7 +33,7 @@ class ShardProgress:
     number: int
     partitions: Sequence[int]
     settled: int = 0
-    """Negative until the steps from before a change of plan are settled."""
+    """Negative in a checkpoint of version 0.8 or 0.9 that has steps from before a change of plan."""
     discarded: Counter[DiscardReason] = field(default_factory=Counter)
     """Settled tokens that are not in the global weights. Only those of dropped branches outlast a restart."""
     is_closed: bool = True
@@ -71,8 +71,6 @@ class UnmergedProgress:
         self.based_on = based_on
         """The merge that the live weights are based on."""
         self.shards = [ShardProgress(number, each) for number, each in enumerate(shards)]
-        self.has_brought_branch = False
-        """True if the steps from before a change of plan include merges that the steward lacked."""
         self._pending: dict[bytes, PendingContribution] = {}
         self._set_aside: tuple[PendingContribution, list[BlobRef]] | None = None
         """A contribution for whichever rounds it is ready for, and its inputs. Merged shards are removed from it."""

@@ -16,12 +16,15 @@ from msgspec.structs import replace
 
 from gossamer.common.errors import GossamerError
 from gossamer.gossip.merge.merger import Merger
+from gossamer.gossip.merge.messages import MergeRecord
 from gossamer.gossip.merge.paxos.waiting import alone_wait_text
 from gossamer.gossip.merge.rules.record import included_members
 from gossamer.gossip.notifier import ChangeNotifier
+from gossamer.gossip.stewards.decisions import plan_among
 from gossamer.node.home.config import MeasuredLoss
 from gossamer.node.home.folder import runtime_fix_for
 from gossamer.node.rules.merge_rules import RunMergeRules
+from gossamer.node.rules.plans import holds_out_alike
 from gossamer.node.state.persistent_state import NodeStateStore
 from gossamer.node.status import MergeReport, WeightsDownload
 from gossamer.node.trainer.evaluator import Evaluator
@@ -84,7 +87,8 @@ class MergeTracker:
         """When it was adopted, on trio's clock. Also None for a merge that was recovered after a restart."""
         self.count = 0
         """Merges adopted since the start, including a recovered one."""
-        self._log = MergeLog(host.values.rules)
+        self._rules = host.values.rules
+        self._log = MergeLog(self._rules)
         self._hasher = ModelHasher(trainer.spec)
         self._is_saved = True
         self.stored = b""
@@ -97,16 +101,10 @@ class MergeTracker:
         return self._host.blobs.download_progress(self._merger.downloading)
 
     @property
-    def _is_first_of_plan(self) -> bool:
-        return bool(self._trainer.spec.follows) and self._merger.head_record is None
-
-    @property
     def waiting(self) -> str:
         """User-facing text on which members the next merge waits for and for how long; empty if none."""
         if isinstance(self._schedule.plan(), Finished):
             return ""
-        if self._merger.waiting and self._is_first_of_plan:
-            return "the first merge of the new plan waits for members that have yet to follow the change"
         until_s = self._pace.alone_until_s
         return self._merger.waiting or (
             "" if until_s is None else alone_wait_text(until_s - trio.current_time())
@@ -114,7 +112,8 @@ class MergeTracker:
 
     @property
     def loss_at_start(self) -> float | None:
-        return self._memory.state.loss_at_start
+        spec = self._trainer.spec
+        return self._memory.state.loss_at_start if holds_out_alike(spec) or not spec.plan else None
 
     @property
     def tokens(self) -> int:
@@ -205,7 +204,7 @@ class MergeTracker:
             pause_s = WAIT_LOGGED_EVERY_S
             while text := self.waiting:
                 if trio.current_time() >= due_s:
-                    (log.info if self._is_first_of_plan else log.warning)("waiting", text=text)
+                    log.warning("waiting", text=text)
                     due_s += pause_s
                     pause_s *= 2
                 await trio.sleep(WAIT_LOGGED_EVERY_S)
@@ -248,7 +247,7 @@ class MergeTracker:
         self.problem = ""
         if self._is_saved_merge(adoption.record_hash):
             self.last = self._memory.state.last_merge
-            return adoption.record.point, False
+            return self.point_of(adoption.record), False
         self.last = await self._measure(adoption)
         tokens = sum(contribution.weight for contribution in adoption.record.contributors)
         # Where records count work, they also cover the merges that this node has missed.
@@ -256,7 +255,18 @@ class MergeTracker:
         self._memory.state = replace(self._memory.state, tokens_merged=max(self.tokens + tokens, counted))
         self.last_s = trio.current_time()
         self._log.merged(self.last, self.last_s, is_final=self._is_at_last_point(adoption))
-        return adoption.record.point, True
+        return self.point_of(adoption.record), True
+
+    def point_of(self, record: MergeRecord) -> int:
+        """Return the point from which the run goes on. A record under an earlier plan does not end it."""
+        known, own = self._merger.compliance.stewardship.known.plan, plan_among(record.decisions or ())
+        if (
+            known
+            and known != own
+            and record.point >= min(known.points, own.points if own else self._rules.points)
+        ):
+            return min(record.point, known.point)
+        return record.point
 
     async def _write_global_weights(self) -> None:
         try:
@@ -309,7 +319,7 @@ class MergeTracker:
         )
 
     def _is_at_last_point(self, adoption: Adoption) -> bool:
-        return self._host.shape.rules.is_last_point(adoption.record.point)
+        return self._host.shape.rules.is_last_point(self.point_of(adoption.record))
 
     def _ends_training(self, adoption: Adoption) -> bool:
         if self._host.values.rules.adaptive or self._trainer.spec.train.patience:

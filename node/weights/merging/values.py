@@ -272,7 +272,7 @@ class MergeValues:
         ``before`` is the state that the pseudo-gradient was computed from. The compression error is excluded,
         so it stays in the live weights, unless no later merge could carry it.
         """
-        is_last = pending.is_final and record.point >= self.rules.points
+        is_last = pending.is_final and record.point >= self.rules.last_point
         if before is None or is_last or partition not in pending.sent:
             assert pending.values is not None
             return self.partitions.cut(pending.values, partition)[at]

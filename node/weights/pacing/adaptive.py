@@ -123,6 +123,14 @@ class AdaptivePace:
         self.pauses_between_steps = False
         self.alone_until_s: float | None = None
 
+    def use_plan(self) -> None:
+        node = self._node
+        self.shares = SharePace(node.spec, self._absent.shares)
+        self._disk = DiskPace(node.spec, self._shape, node.write_budget)
+        self.speed_limit = SpeedLimit(node.spec, node.contact.stewardship, self._schedule)
+        self._run_budget = TrafficPace(node.traffic_budget)
+        self.epoch_limit, self._left_s = None, None
+
     # --- the members ------------------------------------------------------------------------------------------
 
     def swarm(self) -> SwarmPace:
@@ -364,7 +372,8 @@ class AdaptivePace:
         """Return the step that a limit on the epochs of shared data imposes, or 0."""
         spec = self._node.spec
         reader = self._trainer.reader  # A paused node has none.
-        if not self.epoch_limit and reader and spec.shared_data and spec.shared_data.epochs:
+        is_current = self._trainer.spec is spec and not (spec.plan and self._node.pause.is_active)
+        if not self.epoch_limit and reader and is_current and spec.shared_data and spec.shared_data.epochs:
             self.epoch_limit = EpochLimit(spec, reader.count, self._contact.local)
         if not self.epoch_limit:
             return 0.0

@@ -40,7 +40,7 @@ class EpochLimit:
     def __init__(self, spec: RunSpec, sequences: int, local: str) -> None:
         self._local = local
         self._epochs_for = spec.epochs_for
-        self._total = spec.train.steps
+        self._total, self._own_steps = spec.train.steps, spec.train.steps - spec.first_step
         self._steps_per_epoch = sequences / StepPlan.of(spec.train).sequences
         self._among_strangers = bool(spec.merge.newcomers)
         self._weighting = weighting_of(spec)
@@ -65,7 +65,7 @@ class EpochLimit:
         self, chain: MergeChain, *, head_step: float | None, steps_per_token: float, now_s: float
     ) -> None:
         """Count the new records. ``head_step`` is the step of the head's merge point, once this node has reached it."""
-        scale = steps_per_token * self._total / self._steps_per_epoch
+        scale = steps_per_token * self._own_steps / self._steps_per_epoch
         counted = self._counted.parent if self._counted else b""
         if counted and scale and (merges := _merges_since(counted, chain)):
             self._add_merges(merges, now_s - self._counted_s)

@@ -33,8 +33,11 @@ class FixedPace(FullParticipation):
         self._node = node
         self._trainer = trainer
         self._schedule = schedule
-        self.shares = SharePace(node.spec)
-        self._watch = MergeWatch(schedule.merge_points, wait_s_max=trainer.spec.merge.wait_s_max)
+        self.use_plan()
+
+    def use_plan(self) -> None:
+        self.shares = SharePace(self._node.spec)
+        self._watch = MergeWatch(self._schedule.merge_points, wait_s_max=self._node.spec.merge.wait_s_max)
 
     @property
     def alone_until_s(self) -> float | None:

@@ -48,6 +48,9 @@ class Pace(Participation, Protocol):
     async def run(self, merger: Merger, merges: AdoptedMerges) -> None:
         """Request each merge when it is due, until cancelled."""
 
+    def use_plan(self) -> None:
+        """Follow the node's spec and schedule, which have changed."""
+
     def is_near(self, point: int, proposer: PeerId) -> bool:
         """Return whether the run has progressed far enough for ``proposer`` to call the merge at ``point``."""
 

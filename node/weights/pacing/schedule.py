@@ -70,6 +70,17 @@ class NodeSchedule:
         self._fragments = fragments
         self._exchange_in_flight = False
 
+    def use_plan(
+        self, *, steps_total: int, every_steps: int, merge_points: Sequence[float], point: int
+    ) -> None:
+        """Follow a plan that begins at ``point``. If either plan has ended, the run goes on from there."""
+        was_over = self.is_final(self.points_passed)
+        self.steps_total, self._every_steps, self.merge_points = steps_total, every_steps, merge_points
+        if was_over or self.is_final(self.points_passed):
+            self.points_passed = min(self.points_passed, point)
+        at_s, self.deadline = self.deadline.at_s, Deadline(steps_total)
+        self.deadline.at_s = at_s
+
     def resume(self, step: int) -> None:
         self.step = step
 

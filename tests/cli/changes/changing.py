@@ -3,21 +3,18 @@
 from pathlib import Path
 
 import pytest
-from msgspec import UNSET
 from msgspec.structs import replace
 
 from gossamer.cli.common import CommandContext
 from gossamer.cli.exit_codes import ExitCode
-from gossamer.node.changes import undoing
-from gossamer.node.changes.cutting import Cutter
-from gossamer.node.changes.purging import delete_copies, delete_withdrawn
-from gossamer.node.rules.following import first_round, following
-from gossamer.node.rules.plans import changes_of, last_undoable
+from gossamer.node.changes.deciding import Proposal, next_plan
+from gossamer.node.changes.purging import delete_copies
+from gossamer.node.rules.following import first_round
+from gossamer.node.rules.plans import last_undoable
 from gossamer.node.runs.past_runs import past_run
 from gossamer.node.shared_data.records import discard_waiting
 from gossamer.node.status import EMPTY_STATUS
-from gossamer.training.spec.follows import Change
-from gossamer.training.spec.run_spec import spec_as_toml, spec_from_bytes
+from gossamer.training.spec.run_spec import spec_from_bytes
 from tests.cli.commands.planning.taught_runs import started, text_of, write
 from tests.cli.fake_node import MERGE
 
@@ -28,7 +25,6 @@ OLD, NEW, THIRD = range(1000, 1600), range(2000, 2300), range(3000, 3300)
 def running(gossamer, home, monkeypatch):
     """A function that starts a run, and returns it with the list of the specs that its node is asked to decide."""
     asked = []
-    monkeypatch.setattr(undoing, "has_blob", lambda *_: True)
 
     def request(_, method, params, **__):
         spec = past_run(home, run := home.last_run()).spec
@@ -57,17 +53,13 @@ def changed(gossamer, home, asked, *options):
     before = past_run(home, home.last_run())
     done = gossamer("train", "change", *options, "--yes")
     assert done.code == ExitCode.OK, done.err
-    follows = following(before.spec, first_round(before.spec), 0)
-    undoes = last_undoable(before.spec)[0].plan if "--undo" in options else UNSET
-    change = Change(plan=before.id.hex(), at=0, what="", step=0, merges=0, undoes=undoes, frees=True)
-    spec = replace(asked[-1], follows=replace(follows, changes=(*changes_of(before.spec), change)))
+    undone = last_undoable(before.spec) if "--undo" in options else None
+    proposal = Proposal(asked[-1], None, undoes=undone)
+    spec = next_plan(before.spec, proposal, first_round(before.spec), before.spec.founder, 0, 1e-3)
     for source, _ in spec.shared_sources:
         if source.cut:  # A member has not got the steward's records.
             discard_waiting(home.runs_folder, source)
-    Cutter(before.spec, home.runs_folder).repeat(home.run_folder(before.id), spec)
-    write("next.toml", spec_as_toml(spec))
-    run = started(home, "next.toml", data=home.run_folder(before.id) / "data", epochs=0.01)
-    delete_withdrawn(home, spec := past_run(home, home.last_run()).spec)
+    run = started(home, spec, epochs=0.01)
     delete_copies(home, spec)
     return done.err, run, spec
 

@@ -1,6 +1,5 @@
-"""Which change of plan a member follows, and when it asks first."""
+"""Which change of plan a member follows."""
 
-import dataclasses
 import itertools
 
 import pytest
@@ -17,23 +16,29 @@ from gossamer.gossip.stewards.messages import (
     LimitPace,
     Notice,
 )
-from gossamer.gossip.stewards.stewardship import applying_to, message_of
+from gossamer.gossip.stewards.stewardship import message_of, with_message
 from gossamer.netsim.plan.jobs import ONE_EPOCH
 from gossamer.netsim.world.world import ed25519_signer
 from gossamer.node.estimates.traffic_budget import TrafficBudget
 from gossamer.node.rules.following import (
-    first_round,
-    following,
-    later_plan,
-    needs_consent,
+    decided_plan,
+    decision_for,
+    later_run,
     no_decisions,
     successor_in,
 )
 from gossamer.training.spec.defaults import fine_tuning_run, for_strangers
 from gossamer.training.spec.models import HuggingFaceSpec, LoraSpec
 from gossamer.training.spec.privacy import PrivacySpec
-from gossamer.training.spec.run_spec import SpecError, canonical_bytes, parse_run_spec, run_id, spec_as_toml
-from gossamer.training.spec.schedules import Schedule
+from gossamer.training.spec.run_spec import (
+    SpecError,
+    canonical_bytes,
+    parse_run_spec,
+    plan_hash,
+    run_id,
+    spec_as_toml,
+)
+from tests.node.changes.plans import changed, following
 
 FOUNDER, SECOND, VISITOR = (ed25519_signer(0, number) for number in range(3))
 OWN_DATA = fine_tuning_run(
@@ -46,7 +51,7 @@ PROTECTED = replace(OWN_DATA, privacy=PrivacySpec(epsilon=4.0))
 
 
 def after(spec, at_s=100.0, **changes):
-    return replace(spec, follows=following(spec, first_round(spec), at_s), start="0" * 64, **changes)
+    return replace(spec, follows=following(spec, at_s), start="0" * 64, **changes)
 
 
 def plan_of(successor):
@@ -75,7 +80,7 @@ def test_every_member_ends_in_the_same_run_in_any_order(first):
             known = no_decisions(member)
             for decision in order:
                 known = known.verified([decision], VISITOR)
-            plan = later_plan(member, known)
+            plan = later_run(member, known)
             assert (successor_in(plan, member) if plan else member) == winner
 
 
@@ -83,9 +88,7 @@ def test_a_member_that_knows_no_decision_does_not_follow_a_replayed_one():
     middle = after(PUBLIC)
     for member in (after(middle), after(PUBLIC, 50.0)):
         assert (
-            later_plan(
-                member, no_decisions(member).verified(signed(PUBLIC, plan_of(middle)).entries, VISITOR)
-            )
+            later_run(member, no_decisions(member).verified(signed(PUBLIC, plan_of(middle)).entries, VISITOR))
             is None
         )
 
@@ -100,8 +103,8 @@ def test_a_steward_that_was_appointed_in_a_missed_run_is_believed():
     middle = after(PUBLIC)
     known = signed(middle, Appoint(peer=SECOND.peer), LimitPace(point=1, points_per_day=1))
     known = known.deciding(plan_of(last := after(middle)), SECOND, 200.0)
-    heard = no_decisions(PUBLIC).verified(applying_to(no_decisions(PUBLIC), message_of(known)), VISITOR)
-    assert successor_in(later_plan(PUBLIC, heard), PUBLIC) == last
+    heard = with_message(no_decisions(PUBLIC), message_of(known), VISITOR)
+    assert successor_in(later_run(PUBLIC, heard), PUBLIC) == last
     assert heard.latest(LimitPace) is None
 
 
@@ -141,38 +144,36 @@ def budget(bytes_max):
     return replace(SHARED, schedule=replace(SHARED.schedule, traffic_bytes_max=bytes_max))
 
 
-@pytest.mark.parametrize(
-    ("before", "changed", "reason"),
-    [
-        (
-            SHARED,
-            replace(SHARED, model=replace(SHARED.model, files="1" * 64, files_bytes=1, parameters=1)),
-            "another model",
-        ),
-        (SHARED, budget(10**11), "more traffic"),
-        (SHARED, budget(UNSET), "more traffic"),
-        (SHARED, OWN_DATA, "files of yours"),
-        (OWN_DATA, replace(OWN_DATA, data=replace(OWN_DATA.data, held_out_bytes=4096)), "files of yours"),
-        (PROTECTED, OWN_DATA, "protects your records less"),
-        (PROTECTED, replace(PROTECTED, privacy=PrivacySpec(epsilon=8.0)), "protects your records less"),
-    ],
-)
-def test_each_new_demand_needs_consent(before, changed, reason):
-    [given] = needs_consent(before, changed)
-    assert reason in given
+def following_plan(spec, plan):
+    known = signed(spec, decision_for(plan)).with_plan(canonical_bytes(plan))
+    return decided_plan(spec, known)
 
 
 @pytest.mark.parametrize(
-    ("before", "changed"),
+    ("before", "later"),
     [
-        (SHARED, budget(10**9)),
-        (OWN_DATA, SHARED),
-        (OWN_DATA, replace(OWN_DATA, data=replace(OWN_DATA.data, questions=("Why?",)))),
-        (PROTECTED, replace(PROTECTED, train=replace(PROTECTED.train, steps=7))),
+        (SHARED, replace(SHARED, model=replace(SHARED.model, files="1" * 64, files_bytes=1, parameters=1))),
+        (SHARED, budget(10**11)),
+        (SHARED, budget(UNSET)),
+        (SHARED, OWN_DATA),
+        (OWN_DATA, replace(OWN_DATA, data=replace(OWN_DATA.data, held_out_bytes=4096))),
+        (PROTECTED, OWN_DATA),
+        (PROTECTED, replace(PROTECTED, privacy=PrivacySpec(epsilon=8.0))),
     ],
 )
-def test_other_changes_need_none(before, changed):
-    assert needs_consent(before, changed) == []
+def test_no_change_can_ask_more_of_a_member(before, later):
+    before, later = (replace(each, founder=FOUNDER.peer) for each in (before, later))
+    assert following_plan(before, replace(later, plan=changed(before).plan)) is None
+    with pytest.raises(SpecError, match="invalid"):
+        successor_in(plan_of(replace(later, follows=following(before), start="0" * 64)), before)
+
+
+@pytest.mark.parametrize("first", [PUBLIC, PRIVATE, replace(OWN_DATA, founder=FOUNDER.peer)])
+def test_a_plan_keeps_the_id_of_its_run(first):
+    plan = changed(changed(first), data=replace(first.data, questions=("Why?",)))
+    assert (following_plan(first, plan), run_id(plan)) == (plan, run_id(first))
+    assert plan_hash(plan) != plan_hash(first)
+    assert following_plan(first, changed(replace(first, seed=1))) is None
 
 
 def test_a_successor_survives_being_written_as_toml():
@@ -180,11 +181,9 @@ def test_a_successor_survives_being_written_as_toml():
 
 
 def test_a_change_does_not_renew_the_traffic_budget():
-    points = len(Schedule.of(PUBLIC).merge_points)
-    follows = following(PUBLIC, dataclasses.replace(first_round(PUBLIC), point=points // 2), 0)
-    half = replace(PUBLIC, follows=follows)
+    half = replace(PUBLIC, follows=replace(following(PUBLIC), share_left=0.5))
     rates = [
-        TrafficBudget.of(spec, 1000).merge_bytes_per_s(spec.share_left * 86_400, 1) for spec in (PUBLIC, half)
+        TrafficBudget.of(spec, 1000).merge_bytes_per_s(spec.share_left * 86_400, 1)
+        for spec in (PUBLIC, half, changed(PUBLIC))
     ]
-    assert (half.share_left, rates[1]) == (pytest.approx(0.5, abs=0.1), pytest.approx(rates[0]))
-    assert needs_consent(half, after(PUBLIC)) == ["it may use more traffic"]
+    assert rates == pytest.approx([rates[0]] * 3)

@@ -8,19 +8,14 @@ from pathlib import Path
 import pytest
 
 from gossamer.cli.testnet.node_process import free_ports
+from tests.process.changing import has_text, have_merged, plan, spec_of, stop, write_text
 from tests.process.public_run import output_of
 from tests.process.single_node import SingleNode
 from tests.process.swarm import WAIT_S_MAX, until
-from tests.process.swarms.test_plan_change import have_merged, plan, spec_of, stop, write_text
 
 
 def have_both(merge):
     return merge and len(merge.contributors) == 2
-
-
-def has_text(node, word):
-    files = filter(Path.is_file, node.home.runs_folder.rglob("*"))
-    return any(f"{word} 1".encode() in each.read_bytes() for each in files)
 
 
 @pytest.mark.system

@@ -188,6 +188,14 @@ def test_a_damaged_file_is_reported_and_replaced(folder, log_entries):
     assert run.trainer.replay.pool.tokens > 0
 
 
+def test_a_file_with_wrong_bytes_is_skipped(folder):
+    run = Run(folder)
+    run.take(3)
+    whole, file = run.trainer.replay.pool, folder / "replay/texts-0.safetensors"
+    file.write_bytes(file.read_bytes()[:-8] + b"\x7f" * 8)
+    assert type(whole)(folder / "replay").tokens < whole.tokens
+
+
 def test_writing_is_suspended_for_the_node_s_commands(folder):
     run = Run(folder)
     run.take(2)

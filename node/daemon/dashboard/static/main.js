@@ -18,11 +18,8 @@ import { Swarm } from "./swarm.js";
 import { hasToken, post } from "./token.js";
 
 const COLOURS = 8;
-/** Between two plans, the node may be silent for this long. */
-const CHANGE_MS = 10 * 60 * 1000;
 /** Why the page cannot act, and what to type. */
 const OBSTACLES = {
-  changing: (_, doing) => `The plan is changing, and this page goes on by itself${doing ? `: ${doing}` : "."}`,
   gone: ({ run, dashboard }) =>
     `The node is not responding, and this is its last known state. To resume the run: ${run}\n` +
     `To see its result, or to find a node that now has another address: ${dashboard}`,
@@ -56,19 +53,7 @@ let latest = { scene: { actions: [], commands: { run: "gossamer run", dashboard:
 /** The run that the panels show. */
 let runId = "";
 
-/** When the node was last heard between two plans, or 0. The panels stay as they were until it is up again. */
-let changingAt = 0;
-
-/** Return whether `event` is from the time between two plans, and if so say that. */
-function showsChange({ scene }) {
-  changingAt = scene.is_changing || (changingAt && scene.phase === "starting") ? Date.now() : 0;
-  if (!changingAt) return false;
-  showAccess("changing", scene.doing);
-  return true;
-}
-
 function show(event) {
-  if (showsChange(event)) return;
   runId ||= event.scene.run_id;
   // Only a reload is sure to leave nothing of the last run in any panel.
   if (event.scene.run_id && event.scene.run_id !== runId) return location.reload();
@@ -99,15 +84,13 @@ async function goToNode() {
 }
 
 /** `lost` says why no events arrive, if none do. */
-function showAccess(lost, doing = "") {
-  if (lost === "gone" && Date.now() < changingAt + CHANGE_MS) lost = "changing";
+function showAccess(lost) {
   const { scene, instance } = latest;
   const obstacle = lost ?? (scene.actions.length && !hasToken(instance) ? "locked" : null);
   document.body.classList.toggle("stale", Boolean(lost));
-  const phase = lost === "changing" ? "changing the plan" : "not responding";
-  if (lost) [document.title, part("phase").textContent] = [`Gossamer: ${phase}`, phase];
+  if (lost) [document.title, part("phase").textContent] = ["Gossamer: not responding", "not responding"];
   part("lost").hidden = !obstacle;
-  setWithCommands(part("lost"), obstacle ? OBSTACLES[obstacle](scene.commands, doing) : "");
+  setWithCommands(part("lost"), obstacle ? OBSTACLES[obstacle](scene.commands) : "");
   // The error of a click or a question is shown until any of these changes.
   const situation = JSON.stringify([instance, obstacle, scene.actions, scene.is_paused, scene.verdict]);
   showControls(scene, !obstacle, situation);

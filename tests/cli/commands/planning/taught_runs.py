@@ -11,6 +11,7 @@ import trio
 from gossamer.gossip.blobs.manifests import FOLDER as BLOBS
 from gossamer.gossip.blobs.store import BlobStore
 from gossamer.node.base.base import pack_model, spec_based_on
+from gossamer.node.changes.entering import enter_plan
 from gossamer.node.downloads.files import ModelFolder
 from gossamer.node.home.config import NodeConfig
 from gossamer.node.home.disk import LocalDisk
@@ -23,7 +24,7 @@ from gossamer.node.trainer.building import data_location
 from gossamer.training.inner.language_task import LanguageTask
 from gossamer.training.inner.trainer import Trainer
 from gossamer.training.models.pretrained import Pretrained
-from gossamer.training.spec.run_spec import canonical_bytes, load_run_spec, run_id
+from gossamer.training.spec.run_spec import load_run_spec, run_bytes, run_id
 from tests.training.tiny_models import tokenizer
 
 MODEL = Path("model")
@@ -64,20 +65,22 @@ class Run:
 
 
 def started(home, file, data="text", epochs=0):
-    """Do what a node does with the spec in ``file``, but take a single step."""
+    """Do what a node does with the spec in ``file``, or with a later plan, but take a single step."""
     config = NodeConfig(data_path=Path(data).absolute())
 
     async def start():
-        spec = await spec_based_on(load_run_spec(Path(file)), MODEL)
+        spec = await spec_based_on(load_run_spec(Path(file)), MODEL) if isinstance(file, str) else file
         run, packed = run_id(spec), await pack_model(MODEL, Pretrained.read(MODEL))
-        (folder := home.run_folder(run)).mkdir(parents=True)
+        (folder := home.run_folder(run)).mkdir(parents=True, exist_ok=bool(spec.plan))
+        if spec.plan:
+            enter_plan(home, spec)
         copy_base_from_past_runs(home, spec, folder / BLOBS)
         store = BlobStore(disk := LocalDisk(folder), quota_bytes=1 << 30)
         await store.load()
         await ModelFolder(folder, store).fill_from_local(packed, own=MODEL, elsewhere=[])
         await store.put(packed.to_bytes(), owner="base", sync=True)
         for number, (shared, _) in enumerate(spec.shared_sources):
-            path = None if number else config.data_path
+            path = None if number or spec.plan else config.data_path
             source = DataSource(
                 spec=spec,
                 shared=shared,
@@ -96,7 +99,7 @@ def started(home, file, data="text", epochs=0):
         if epochs:
             Run(trainer).read(epochs)
             trainer.run_slice(1)
-        await disk.write_atomic(SPEC_FILE, canonical_bytes(spec))
+        await disk.write_atomic(SPEC_FILE, run_bytes(spec))
         await Checkpoints(disk).save(trainer.step, trainer.save())
         home.remember_run(run)
         return Run(trainer)

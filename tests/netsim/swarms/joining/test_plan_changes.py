@@ -1,33 +1,35 @@
 """Members follow a change of plan by themselves, and only one that a steward has signed."""
 
+import dataclasses
+
 import pytest
-import torch
 import trio
 from msgspec.structs import replace
 
 from gossamer.common.errors import GossamerError
-from gossamer.gossip.stewards.decisions import Decisions
-from gossamer.gossip.stewards.messages import HOLD_S, ChangePlan, HoldMerges, KnownDecisions
+from gossamer.gossip.stewards.decisions import Decisions, plan_among
+from gossamer.gossip.stewards.messages import KnownDecisions, UsePlan
 from gossamer.netsim.learners.quadratic import quadratic_marks
-from gossamer.netsim.world import moving
+from gossamer.netsim.world import changes
 from gossamer.netsim.world.crash_injection import at_operation
-from gossamer.netsim.world.queries import global_weights_of, have_one_model, unmerged_tokens_of
+from gossamer.netsim.world.queries import (
+    global_weights_of,
+    have_one_model,
+    unmerged_tokens_of,
+)
 from gossamer.netsim.world.signer import machine_peer
-from gossamer.node.changes import carrying
-from gossamer.node.changes.carrying import Carrier
 from gossamer.node.home.hours import Hours
 from gossamer.node.peers.stewards import appoint, notice_of, post_notice
 from gossamer.node.planning.remaining_run import with_steps
-from gossamer.node.rules.following import following
-from gossamer.node.rules.plans import changes_of, credit_before
-from gossamer.node.weights.drivers import FOLLOWING_S_MAX
-from gossamer.node.weights.mode import WeightsMode
-from gossamer.training.spec.run_spec import canonical_bytes, run_id
-from tests.netsim.checked_world import MARKED_PROBLEM, MARKS, SPEC, caught, merging_every, simulate
+from gossamer.node.rules.following import decision_for
+from gossamer.node.weights.defense.kept_merges import KeptMerges
+from gossamer.node.weights.defense.rollback import Rollbacks
+from gossamer.node.weights.plans import PlanSwitch
+from gossamer.training.spec.run_spec import plan_hash, run_id
+from tests.netsim.checked_world import MARKED_PROBLEM, MARKS, PROBLEM, SPEC, caught, merging_every, simulate
 from tests.netsim.swarms.defense.stewarded_runs import (
     SEED,
     STEP_S,
-    admit,
     found_together,
     have_finished,
     head,
@@ -45,11 +47,20 @@ def private_run(steps=100_000, merge_s=4):
     return merging_every(merge_s, spec, step_s=STEP_S)
 
 
+def is_in(node, spec):
+    has_merge = height(node) and plan_among(head(node).decisions or ()) == decision_for(spec)
+    return has_merge and node.mode.trainer.spec == spec
+
+
 async def nodes_in(world, spec, *numbers):
-    """Return the nodes of these machines once each has a merge of the run ``spec``."""
+    """Return the nodes of these machines once each has entered the plan ``spec``, and has a merge that names it."""
     machines = [world.machines[number] for number in numbers]
-    await until(lambda: all(each.node and each.spec == spec and height(each.node) for each in machines), 600)
+    await until(lambda: all(each.node and is_in(each.node, spec) for each in machines), 600)
     return [each.node for each in machines]
+
+
+def marks_in(world, weights):
+    return quadratic_marks(MARKS, world.spec, MARKED_PROBLEM.dimension).found_in(weights)
 
 
 @pytest.mark.parametrize("plan", [public_run, private_run])
@@ -58,8 +69,8 @@ def test_member_follows_two_changes_after_the_founder_has_left(plan):
         founder, *_ = await found_together(world)
         await world.leave(3)
         post_notice(founder.contact.stewardship, "a book")
-        [founder] = await nodes_in(world, await moving.change(founder), 0)
-        last = await moving.change(founder, lambda spec: with_steps(spec, 60))
+        [founder] = await nodes_in(world, await changes.change(founder), 0)
+        last = await changes.change(founder, lambda spec: with_steps(spec, 60))
         await nodes_in(world, last, 0, 1, 2)
         await world.leave(0)
         await world.start(3)
@@ -67,24 +78,25 @@ def test_member_follows_two_changes_after_the_founder_has_left(plan):
         await until(lambda: have_finished(*nodes), 300)
         assert have_one_model(nodes)
         assert notice_of(nodes[2].contact.stewardship).text == "a book"
-        assert {each.peer for each in last.earlier.members} == {each.peer for each in world.machines}
+        assert {each.peer for each in head(nodes[0]).work} == {each.peer for each in world.machines}
 
-    run(script, 4, plan(), may_change=True)
+    run(script, 4, plan())
 
 
 def test_steps_before_and_after_a_change_add_up_to_the_plan():
     async def script(world):
         founder, _ = await found_together(world)
         await until(lambda: founder.step > 40, 90)
-        spec = await moving.change(founder)
-        assert spec.train.steps + head(founder).point * spec.exchange.every_steps == 100
+        spec = await changes.change(founder)
+        assert (spec.train.steps, run_id(spec)) == (100, run_id(world.spec))
+        assert 30 <= spec.first_step <= founder.step + 1
         assert spec.optimizer.warmup_steps == 0 or SPEC.optimizer.warmup_steps > 40
 
-    run(script, 2, private_run(100), may_change=True)
+    run(script, 2, private_run(100))
 
 
 @pytest.mark.parametrize("how", ["online", "slow to load", "killed", "outside its hours"])
-def test_unmerged_steps_reach_the_model_of_the_next_run(how):
+def test_unmerged_steps_reach_the_model_of_the_next_plan(how):
     """The steps are found by their marks in the weights."""
 
     async def script(world):
@@ -98,58 +110,77 @@ def test_unmerged_steps_reach_the_model_of_the_next_run(how):
         assert unmerged.sum() >= 4
         if how in ("killed", "outside its hours"):
             world.kill(1)
-        spec = await moving.change(founder)
+        spec = await changes.change(founder)
         if how == "slow to load":
             await until(lambda: world.machines[1].spec == spec)
             world.kill(1)
         founder, _ = await nodes_in(world, spec, 0, 2)
-        await until(lambda: height(founder) >= 2, 300)
+        await merges([founder], 1, 300)
         if how != "online":
-            assert not (marks.found_in(global_weights_of(founder)) & unmerged).all()
             world.machines[1].hours = Hours.parse("00:05-23:00") if how == "outside its hours" else None
             await world.start(1)
         if how == "outside its hours":
-            await until(lambda: world.machines[1].spec == spec and world.machines[1].node)
+            await until(lambda: world.machines[1].spec == spec, 60)
             assert world.machines[1].node.pause.is_active
             await until(lambda: not world.machines[1].node.pause.is_active, 300, poll_s=10)
         await until(lambda: marks.found_in(global_weights_of(founder))[unmerged].all(), 300, poll_s=2)
 
-    run(script, 3, private_run(merge_s=40), may_change=True, has_marks=True)
+    run(script, 3, private_run(merge_s=40), has_marks=True)
 
 
-async def change_with_unmerged_steps(world):
+async def change_twice_and_undo_twice(world):
     await world.start_all()
-    founder = world.machines[0].node
-    await until(lambda: height(founder) >= 1, 200)
-    await trio.sleep(20)
-    await merges(await nodes_in(world, await moving.change(founder), 0, 1), 1, 200)
+    nodes = [each.node for each in world.machines]
+    for step in (changes.change, changes.change, changes.undo, changes.undo):
+        await merges(nodes, 1, 200)
+        await trio.sleep(10)
+        await nodes_in(world, await step(nodes[0]), 0, 1)
+    assert [each.node for each in world.machines] == nodes, "no node has restarted"
+    await merges(nodes, 1, 200)
     world.core = (0, 1)
-    await trio.sleep(100)
+    await trio.sleep(60)
 
 
-async def from_zeros(mode, hold=WeightsMode.hold_merges):
-    round_, weights = await hold(mode)
-    return round_, torch.zeros_like(weights)
+def at_the_change(alter):
+    """Return a ``PlanSwitch._enter`` after which ``alter`` has changed the steps that a member has not merged."""
+
+    async def enter(switch, plan, plain=PlanSwitch._enter):
+        await plain(switch, plan)
+        host = switch._node.mode.merge_host
+        switch._trainer.add(None, alter(switch._trainer.read() - host.global_weights, host.global_weights))
+
+    return enter
 
 
-async def no_steps(*_, **__):
-    return None
+def last_kept(merges, _):
+    return [kept for kept in merges.merges if kept.plans][-1]
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(
-    ("owner", "method", "fault", "checkers"),
+    ("owner", "method", "fault", "checker"),
     [
-        (WeightsMode, "hold_merges", WeightsMode.hold_merges, set()),
-        (WeightsMode, "hold_merges", from_zeros, {"moves", "marks"}),
-        (Carrier, "_steps", no_steps, {"marks"}),
+        (PlanSwitch, "_enter", PlanSwitch._enter, None),
+        (PlanSwitch, "_enter", at_the_change(lambda steps, _: -steps), "conservation"),
+        (PlanSwitch, "_enter", at_the_change(lambda steps, _: steps), "conservation"),
+        (PlanSwitch, "_enter", at_the_change(lambda _, merged: merged), "conservation"),
+        (Rollbacks, "undo", lambda *_: None, "plans"),
+        (KeptMerges, "before_change_of", last_kept, "plans"),
     ],
-    ids=["no fault", "a start from zeros", "dropped steps"],
+    ids=[
+        "none",
+        "lost steps",
+        "steps count twice",
+        "merged steps return",
+        "no rollback",
+        "the wrong weights",
+    ],
 )
-def test_the_checkers_see_across_a_change(monkeypatch, owner, method, fault, checkers):
+def test_the_checkers_see_a_fault_across_changes(monkeypatch, owner, method, fault, checker):
     monkeypatch.setattr(owner, method, fault)
-    options = {"seed": SEED, "step_s": STEP_S, "has_marks": True, "may_change": True}
-    failures = simulate(change_with_unmerged_steps, machines=2, spec=private_run(merge_s=40), **options)
-    assert caught(failures) == checkers
+    options = {"seed": SEED, "step_s": STEP_S, "has_marks": True}
+    failures = simulate(change_twice_and_undo_twice, machines=2, spec=private_run(merge_s=40), **options)
+    assert checker in caught(failures) if checker else failures == []
 
 
 @pytest.mark.parametrize("has_forked", [False, True])
@@ -165,121 +196,89 @@ def test_a_branch_that_was_apart_reaches_the_next_plan(has_forked):
         founder = await world.start(0)
         await until(lambda: height(founder))
         await merges([founder], int(has_forked), 600)
-        [founder] = await nodes_in(world, await moving.change(founder), 0)
+        [founder] = await nodes_in(world, await changes.change(founder), 0)
         assert not marks.found_in(global_weights_of(founder))[apart].any()
         world.switch_on(1)
         await until(lambda: marks.found_in(global_weights_of(founder))[apart].all(), 300, poll_s=2)
-        await merges([friend := world.machines[1].node], 1, 600)
-        unsent = friend.mode.trainer.read() - global_weights_of(friend)
-        assert not marks.visible_in(unsent.abs())[apart[marks.marks]].any()
+        await nodes_in(world, founder.spec, 0, 1)
 
-    run(script, 2, private_run(merge_s=20), may_change=True, has_marks=True)
+    run(script, 2, private_run(merge_s=20), has_marks=True)
 
 
-def test_a_member_that_falls_asleep_while_it_follows_saves_its_steps():
+@pytest.mark.parametrize("plan", [public_run, private_run])
+def test_an_undo_also_reaches_a_member_that_has_missed_it(plan):
     async def script(world):
-        await world.start_all()
-        founder, member = (each.node for each in world.machines)
-        await until(lambda: height(founder) and height(member), 200)
-        world.machines[1].compute.suspend()  # Its checkpoint has to wait for the running step.
-        spec = await moving.change(founder)
-        await until(lambda: member.is_stopping, 60)
-        await trio.sleep(10)
-        with world.asleep(1):
-            await trio.sleep(FOLLOWING_S_MAX + 100)
-        await trio.sleep(1)
-        world.machines[1].compute.resume()
-        await until(lambda: world.machines[1].spec == spec, 60)
-        assert member.checkpoints.step == member.mode.trainer.step
-        assert member.mode.save_failure() is None
-
-    run(script, 2, private_run(merge_s=40), may_change=True)
-
-
-def test_an_undo_drops_the_undone_plan_and_keeps_the_steps_of_a_member_that_missed_it():
-    async def script(world):
-        await world.start_all()
-        founder, _, away = nodes = [each.node for each in world.machines]
-        await until(lambda: all(height(node) for node in nodes) and unmerged_tokens_of(away), 200)
-        await trio.sleep(10)
-        await away.mode.checkpointer.take()
-        marks = quadratic_marks(MARKS, world.spec, MARKED_PROBLEM.dimension)
-        missed = marks.found_in(away.mode.trainer.read()) & ~marks.found_in(global_weights_of(away))
-        world.kill(2)
-        bad = await moving.change(founder)
-        founder, member = await nodes_in(world, bad, 0, 1)
-        await trio.sleep(10)
-        undone = marks.found_in(member.mode.trainer.read()) & ~marks.found_in(world.machines[1].start)
-        back = await moving.undo(founder)
-        assert (back.start, credit_before(back)) == (bad.start, credit_before(bad))
-        assert [each.undoes or None for each in changes_of(back)] == [None, run_id(world.spec).hex()]
-        world.switch_on(2)
-        founder, *_ = await nodes_in(world, back, 0, 1, 2)
-        await until(lambda: marks.found_in(global_weights_of(founder))[missed].all(), 300, poll_s=2)
+        founder, member, _ = await found_together(world)
+        await founder.mode.wait_settled()
+        before = global_weights_of(founder)
+        await nodes_in(world, await changes.change(founder), 0, 1, 2)
+        await merges([founder, member], 2)
+        await world.leave(2)
+        undone = marks_in(world, global_weights_of(founder)) & ~marks_in(world, before)
+        back = await changes.undo(founder)
+        await nodes_in(world, back, 0, 1)
+        await world.start(2)
+        await merges(await nodes_in(world, back, 0, 1, 2), 2, 300)
         assert undone.sum() >= 4
-        assert not marks.found_in(global_weights_of(founder))[undone].any()
+        assert not marks_in(world, global_weights_of(founder))[undone].any()
 
-    run(script, 3, private_run(merge_s=40), may_change=True, has_marks=True)
+    run(script, 3, plan(), has_marks=True)
 
 
-def test_members_keep_their_standing_and_a_block_holds():
+@pytest.mark.parametrize("steps", [20, 100])
+def test_a_change_that_meets_a_finished_run_reopens_it(steps):
     async def script(world):
-        founder, voter, blocked = await found_together(world, 3)
-        [late] = await admit(world, 3)
-        await founder.set_blocked(blocked.contact.local, blocked=True)
-        await merges([founder, voter, late], 6)
-        spec = await moving.change(founder)
-        earned = {each.peer: each.accepted for each in head(founder).review.standings}
-        founder, *_ = nodes = await nodes_in(world, spec, 0, 1, 3)
-        await merges(nodes, 1)
-        assert founder.mode.merger.chain.current_round.members == {founder.contact.local, voter.contact.local}
-        standings = {each.peer: each.accepted for each in head(founder).review.standings}
-        assert standings[late.contact.local] > earned[late.contact.local] > height(founder)
-        assert founder.contact.stewardship.known.blocked == {blocked.contact.local}
+        founder, *others = await found_together(world)
+        cut = world.network.split(lambda peer: peer == founder.contact.local)
+        spec = await changes.change(founder, lambda spec: with_steps(spec, steps))
+        await world.leave(0)
+        await until(lambda: have_finished(*others), 3000, poll_s=2)
+        world.network.heal([cut])
+        await world.start(0)
+        nodes = await nodes_in(world, spec, 0, 1, 2)
+        await until(lambda: have_finished(*nodes) and have_one_model(nodes), 3000, poll_s=2)
+        assert head(nodes[1]).point == decision_for(spec).points
 
-    run(script, 4, checked=False)
+    run(script, 3, private_run(60), checked=False)
 
 
-def test_the_earlier_of_two_conflicting_changes_wins_everywhere_and_keeps_the_steps_of_the_other(monkeypatch):
+def test_one_of_two_conflicting_changes_wins_everywhere_and_keeps_the_steps_of_the_other():
     async def script(world):
+        world.measures = ["curve"]  # A branch of strangers counts only after an evaluation.
         founder, _, steward, _ = await found_together(world)
         appoint(founder.contact.stewardship, steward.contact.local)
         await until(lambda: steward.contact.stewardship.is_steward)
         side = {each.peer for each in world.machines[:2]}
         cut = world.network.split(lambda peer: peer in side)
         await idle(120)
-        first = await moving.change(steward, lambda spec: with_steps(spec, 5000))
-        second = await moving.change(founder, lambda spec: with_steps(spec, 7000))
-        await until(lambda: [each.spec for each in world.machines] == [second, second, first, first])
-        losers = await nodes_in(world, second, 0, 1)
-        await merges(losers, 8)
-        assert (trained := merged_tokens(losers[0], losers[0])) > 0
+        plans = [
+            await changes.change(node, lambda spec, steps=steps: with_steps(spec, steps))
+            for node, steps in ((founder, 7000), (steward, 5000))
+        ]
+        await until(lambda: [each.spec for each in world.machines] == [plans[0]] * 2 + [plans[1]] * 2)
+        await trio.sleep(10)
+        for node in (founder, steward):
+            await node.mode.merge_now(600)
+        trained = [merged_tokens(node, node) for node in (founder, steward)]
         world.network.heal([cut])
-        nodes = await nodes_in(world, first, 0, 1, 2, 3)
-        await merges(nodes, 2)
-        assert merged_tokens(nodes[0], nodes[3]) > trained
-        assert 0 < min(shares) <= max(shares) < 1
+        await merges(await nodes_in(world, max(plans, key=plan_hash), 0, 1, 2, 3), 8, 300)
+        assert merged_tokens(founder, steward) > trained[0]
+        assert merged_tokens(steward, founder) > trained[1]
 
     def merged_tokens(member, judge):
-        return sum(each.tokens for each in head(judge).work if each.peer == member.contact.local)
+        return sum(
+            each.tokens - each.dropped for each in head(judge).work if each.peer == member.contact.local
+        )
 
-    def branch_lead(*arguments, plain=carrying.branch_lead):
-        lead, share = plain(*arguments)
-        shares.extend([share] if lead else [])
-        return lead, share
-
-    shares = []
-    monkeypatch.setattr(carrying, "branch_lead", branch_lead)
-    run(script, 4, checked=False)
+    run(script, 4, checked=False, problem=dataclasses.replace(PROBLEM, heterogeneity=0.0))
 
 
 def test_a_visitor_cannot_change_the_plan_and_a_replay_moves_nobody_back():
     async def script(world):
         founder, visitor, _ = await found_together(world)
         with pytest.raises(GossamerError, match="only a steward"):
-            await moving.change(visitor)
-        follows = following(world.spec, founder.mode.merger.chain.current_round, 0)
-        forged = ChangePlan(rank=follows.rank, spec=canonical_bytes(replace(world.spec, follows=follows)))
+            await changes.change(visitor)
+        forged = UsePlan(rank=9, plan=bytes(32), step=0, point=0, steps=1, points=1)
         own = Decisions(run_id(world.spec), (visitor.contact.local,)).deciding(
             forged, visitor.contact.signer, 0
         )
@@ -289,67 +288,53 @@ def test_a_visitor_cannot_change_the_plan_and_a_replay_moves_nobody_back():
                 decisions=(sent,), run=own.run
             )
             await visitor.contact.stewardship.exchange(world.machines[2].peer)
-        await stays(lambda: world.machines[2].node and not world.machines[2].node.is_stopping, 5)
+        await stays(lambda: not world.machines[2].node.spec.plan, 5)
         world.kill(1)
 
-        old = founder.contact.stewardship
-        [founder] = await nodes_in(world, await moving.change(founder), 0)
-        last = await moving.change(founder)
+        await nodes_in(world, await changes.change(founder), 0)
+        old = founder.contact.stewardship.known
+        last = await changes.change(founder)
         nodes = await nodes_in(world, last, 0, 2)
-        nodes[1].contact.stewardship.learn(old.known.lasting)
+        nodes[1].contact.stewardship.learn(old.entries)
         await merges(nodes, 2)
-        assert not nodes[1].is_stopping
+        assert nodes[1].spec == last
 
     run(script, 3, checked=False)
 
 
-def test_member_that_lacks_the_weights_of_a_replaced_plan_goes_on_to_the_next():
+def test_member_that_is_killed_while_it_follows_goes_on_to_the_next_plan():
     async def script(world):
         founder, other, _ = await found_together(world)
         await world.leave(2)
         await merges([founder, other], 3)
-        middle = await moving.change(founder)
+        middle = await changes.change(founder)
         founder, _ = await nodes_in(world, middle, 0, 1)
         await world.start(2)
         await until(lambda: world.machines[2].spec == middle)
         world.kill(2)
-        last = await moving.change(founder)
+        last = await changes.change(founder)
         await nodes_in(world, last, 0, 1)
         world.switch_on(2)
         await nodes_in(world, last, 2)
 
-    run(script, 3, may_change=True)
+    run(script, 3)
 
 
-def test_merges_resume_if_the_steward_dies_before_it_decides():
-    async def script(world):
-        founder, *others = await found_together(world)
-        founder.contact.stewardship.decide(HoldMerges())
-        await trio.sleep(5)
-        world.kill(0)
-        held = height(others[0])
-        await idle(HOLD_S - 20)
-        assert height(others[0]) == held
-        await merges(others, 2, 200)
-
-    run(script, 3, private_run(), checked=False)
-
-
-@pytest.mark.parametrize("operation", range(0, 36, 3))
-def test_a_power_cut_during_the_move_of_the_founder_splits_nobody(operation):
+@pytest.mark.parametrize("operation", range(0, 16, 3))
+def test_a_power_cut_during_the_change_of_the_founder_splits_nobody(operation):
     async def script(world):
         await found_together(world)
         disk = world.machines[0].disk
         at_operation(disk, disk.operations + 1 + operation, "after", lambda: world.power_cut(0))
-        await world.as_process(0, moving.change)
+        await world.as_process(0, changes.change)
         await trio.sleep(8)
         disk.on_effect = None
         if not world.machines[0].wanted:
             world.switch_on(0)
         await trio.sleep(30)
-        if not world.machines[0].spec.follows:
-            await moving.change(world.machines[0].node)
-            await until(lambda: world.machines[0].spec.follows)
+        if not world.machines[0].spec.plan:
+            await changes.change(world.machines[0].node)
+            await until(lambda: world.machines[0].spec.plan)
         await merges(await nodes_in(world, world.machines[0].spec, 0, 1), 1)
 
-    run(script, 2, private_run(), may_change=True)
+    run(script, 2, private_run())

@@ -30,7 +30,9 @@ async def chain():
 
 async def recorder_in(folder, chain):
     history = await read_history(LocalDisk(folder))
-    return HistoryRecorder(history, spec=RunSpec(name="demo"), chain=chain, folder=folder, wall_time_s=float)
+    return HistoryRecorder(
+        history, spec=lambda: RunSpec(name="demo"), chain=chain, folder=folder, wall_time_s=float
+    )
 
 
 async def test_member_that_left_is_remembered_after_a_restart(tmp_path, chain):

@@ -116,15 +116,3 @@ def test_a_start_asks_for_more_time_whenever_it_makes_progress(manager_socket, m
     ACTIVITY.set("")
     expected = [f"EXTEND_TIMEOUT_USEC=1800000000\nSTATUS=tokenizing: {percent}%" for percent in (1, 2)]
     assert list(datagrams(manager_socket)) == expected
-
-
-async def test_the_watchdog_is_patient_from_a_change_of_plan_until_the_next_node_is_up(
-    manager_socket, autojump_clock
-):
-    environ = {"NOTIFY_SOCKET": manager_socket.getsockname(), "WATCHDOG_USEC": "120000000"}
-    ServiceManager(environ, pid=PID).report_moving(timeout_s=600)
-    await notify_for(1, environ, "training")
-    assert list(datagrams(manager_socket))[:2] == [
-        "WATCHDOG_USEC=600000000",
-        "READY=1\nWATCHDOG_USEC=120000000",
-    ]
