@@ -47,7 +47,7 @@ async def test_after_a_change_of_plan_a_member_says_whom_it_waits_for(
     spec = replace(spec, follows=replace(spec.follows, changes=(replace(spec.follows.changes[0], by=ANA),)))
     async with network() as (_, holders):
         providers = holders(ONE)
-        providers._follower = PlanFollower(spec, None, None, None)
+        providers.follower = PlanFollower(spec, None, None, None)
         monkeypatch.setattr("gossamer.node.downloads.providers.log", log := Mock())
         with trio.move_on_after(600) as waiting:
             await providers.fetch(BlobRef(root=bytes(32), size=121), DATA)

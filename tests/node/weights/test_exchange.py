@@ -34,16 +34,12 @@ async def test_exchange_happens_with_the_configured_probability(
         return []
 
     swarm: Any = SimpleNamespace(rng=random.Random(0))
-    trainer: Any = SimpleNamespace(spec=RunSpec(name="x"))
+    phase = PhaseSpec(until=1.0, probability=probability, merges=1)
+    spec = RunSpec(name="x", schedule=ScheduleSpec(preset="custom", phases=(phase,)))
     exchanger = Exchanger(
         swarm,
-        trainer,
-        spec=RunSpec(
-            name="x",
-            schedule=ScheduleSpec(
-                preset="custom", phases=(PhaseSpec(until=1.0, probability=probability, merges=1),)
-            ),
-        ),
+        SimpleNamespace(spec=spec),
+        spec=spec,
         puller=SimpleNamespace(),  # type: ignore[arg-type]
         partners=Partners("random", rng=random.Random(0), members=members, may_mix_with=lambda peer: True),
         is_far_ahead=lambda peer: False,

@@ -74,7 +74,8 @@ def test_micro_batches_keep_targets_aligned_with_logit_indices() -> None:
     mask = torch.rand((7, 4), generator=generator) < 0.4
     mask[2:4] = False  # a micro-batch without targets
     batch = PackedInputs(tokens, torch.arange(4).expand(7, 4)), tokens.masked_fill(~mask, IGNORE_INDEX)
-    model, collected = SimpleNamespace(forward=SimpleNamespace(host_tables=[])), []
+    config = SimpleNamespace(get_text_config=SimpleNamespace)
+    model, collected = SimpleNamespace(forward=SimpleNamespace(host_tables=[]), config=config), []
     for part in micro_batches(batch, 2):
         inputs, targets = completed(part, model, torch.device("cpu"))
         counts = targets != IGNORE_INDEX

@@ -59,6 +59,6 @@ def test_with_differential_privacy_it_has_no_loss(draw):
 
 def test_it_needs_a_merge_and_replaces_only_a_png_file(gossamer, home):
     store_run(home, OLD)
-    assert "has no merge" in gossamer("picture").err
+    assert "has no shared training" in gossamer("picture").err
     assert gossamer("picture", "--out", "notes.txt").code == ExitCode.USAGE
     assert not Path("progress.png").exists()

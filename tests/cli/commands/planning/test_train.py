@@ -9,6 +9,7 @@ import numpy as np
 import pytest
 import torch
 from msgspec import UNSET
+from msgspec.structs import replace
 
 from gossamer.cli.exit_codes import ExitCode
 from gossamer.cli.main import main
@@ -108,7 +109,8 @@ def test_every_section_has_a_comment(tmp_path: Path) -> None:
 
 
 def test_testnet_uses_the_same_default_run(tmp_path: Path) -> None:
-    assert launch_plan(tmp_path).spec == with_traffic_budget(default_run("testnet"), None)
+    spec = launch_plan(tmp_path).spec
+    assert spec == replace(with_traffic_budget(default_run("testnet"), None), founder=spec.founder)
 
 
 def test_existing_file_is_not_overwritten(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:

@@ -9,7 +9,6 @@ from rich.console import Console
 
 from gossamer.cli.commands import dashboard
 from gossamer.cli.common import CommandContext
-from gossamer.node.daemon import context
 from gossamer.node.daemon.context import open_daemon_context
 from gossamer.node.daemon.control.socket import ControlError, ask
 from gossamer.node.daemon.node_start import NodeStart
@@ -70,7 +69,6 @@ async def test_node_reports_its_dashboard_url(tmp_path: Path, port: int) -> None
     opened = partial(open_daemon_context, NodeStart(home, config, spec))
     urls = []
     for _ in range(2 if port else 1):
-        context._page_token.cache_clear()  # As in a new process.
         async with opened():
             if port:
                 urls.append(await ask(home.control_socket, "dashboard"))

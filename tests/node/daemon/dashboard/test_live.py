@@ -73,10 +73,10 @@ async def events_of(*polls: list[MonitoredNode]) -> list[DashboardEvent]:
     return events
 
 
-async def test_merges_are_marked_until_one_is_missed(autojump_clock: SimClock) -> None:
+async def test_the_marks_of_merges_outlast_one_that_is_missed(autojump_clock: SimClock) -> None:
     heights = {10: 1, 11: 1, 20: 2, 40: 4, 50: 5}
     events = await events_of(*([watched(step=step, merges=height)] for step, height in heights.items()))
-    assert [event.merge_steps for event in events] == [[10], [10], [10, 20], [], []]
+    assert [event.merge_steps for event in events] == [[10], [10], [10, 20], [10, 20, 40], [10, 20, 40, 50]]
 
 
 async def test_too_many_merges_are_not_marked(autojump_clock: SimClock) -> None:
