@@ -1,8 +1,6 @@
 """What a testnet tells a user's program, so that the unchanged program becomes one of its members."""
 
 import contextlib
-import os
-import signal
 import threading
 from collections.abc import Mapping
 from functools import cache
@@ -40,6 +38,6 @@ def end_with_process(pid: int) -> None:
     def watch() -> None:
         with contextlib.suppress(psutil.NoSuchProcess):
             psutil.Process(pid).wait()
-        os.kill(os.getpid(), signal.SIGTERM)
+        psutil.Process().terminate()
 
     threading.Thread(target=watch, name="testnet watch", daemon=True).start()

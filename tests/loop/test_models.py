@@ -238,15 +238,15 @@ def test_a_member_gives_up_a_part_when_another_joins():
     assert first | rest | theirs == set(range(101))
 
 
-def test_logged_values_are_averaged_until_they_are_taken():
-    logged = LoggedValues()
-    for value in (1, torch.tensor(2.0, requires_grad=True), 4.0, 6.0):
-        logged.add("loss", value)
-    assert (logged.take(), logged.take()) == ({"loss": 3.25}, {})
+def test_the_logged_loss_is_averaged_until_it_is_taken(tmp_path):
+    logged = LoggedValues(tmp_path)
+    for step, value in enumerate((1, torch.tensor(2.0, requires_grad=True), 4.0, 6.0)):
+        logged.add("loss", step, value)
+    assert (logged.take_loss(), logged.take_loss()) == (3.25, None)
     with pytest.raises(TypeError, match="2 elements"):
-        logged.add("loss", torch.ones(2))
+        logged.add("loss", 4, torch.ones(2))
     with pytest.raises(ValueError, match="cannot log"):
-        logged.add("\x1b[2J", 1)
+        logged.add("\x1b[2J", 4, 1)
 
 
 def test_a_new_run_merges_the_loss_and_no_target_network_and_an_existing_run_keeps_its_tensors():

@@ -4,6 +4,7 @@ Nothing is run. A command is valid if it exists, its flags exist, and its requir
 """
 
 import functools
+import math
 import re
 import shlex
 from collections.abc import Iterator
@@ -56,7 +57,9 @@ def _argument_problem(command: Any, words: list[str]) -> str:
     while words:
         word = words.pop(0)
         name, has_value, _ = word.partition("=")
-        if not word.startswith("-") or word == "-":
+        if word == "--":
+            values, words = values + len(words), []
+        elif not word.startswith("-") or word == "-":
             values += 1
         elif name not in options:
             return f"{command.name} has no option {name}"
@@ -75,6 +78,5 @@ def _argument_problem(command: Any, words: list[str]) -> str:
     if missing:
         return f"{command.name} needs {missing[0]}"
     least = sum(argument.required for argument in arguments)
-    return (
-        "" if least <= values <= len(arguments) else f"{command.name} takes {least} to {len(arguments)} words"
-    )
+    most = math.inf if any(argument.nargs == -1 for argument in arguments) else len(arguments)
+    return "" if least <= values <= most else f"{command.name} takes {least} to {most} words"

@@ -12,14 +12,14 @@ One member (``proposer``) sends the requests, and ``member`` validates each befo
 a member with a slow uplink send its delta over several merges.
 """
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import AbstractAsyncContextManager
 
 import trio
 from msgspec.structs import replace
 
 from gossamer.gossip.merge.context import MergeContext
-from gossamer.gossip.merge.host import MemberCallbacks
+from gossamer.gossip.merge.host import MemberCallbacks, ResultRefused
 from gossamer.gossip.merge.messages import (
     CommittedRecord,
     MergeAccept,
@@ -55,6 +55,7 @@ class OuterStep:
         self._chain = context.chain
         self._all_reduce = context.all_reduce
         self._host = context.host
+        self._compliance = context.compliance
         self._departures = context.departures
         self._shape = context.shape
         self._timeouts = context.timeouts
@@ -124,15 +125,20 @@ class OuterStep:
             if record.combines:
                 await self._combiner.verify(round_, request, holders)
             else:
-                await self._all_reduce.verify_and_obtain(
-                    record,
-                    request.disputed,
-                    holders,
-                    request.timeout_s,
-                    is_repeated=record.ballot != request.ballot,
-                )
+                await self._verify(request, holders)
         # An acceptor may be the last holder of the results when the record has to be proposed again.
         await self._host.persist_results(record)
+
+    async def _verify(self, request: MergeAccept, holders: Sequence[PeerId]) -> None:
+        """A ruined merge that some have accepted is repeated until it is decided, and a rollback can only follow it."""
+        record, is_repeated = request.record, request.record.ballot != request.ballot
+        try:
+            await self._all_reduce.verify_and_obtain(
+                record, request.disputed, holders, request.timeout_s, is_repeated=is_repeated
+            )
+        except ResultRefused as refused:
+            if not (is_repeated and refused.code == "unusual" and self._compliance.pending_rollback):
+                raise
 
     async def commit(self, round_: MergeRound, committed: CommittedRecord, *, agrees: bool) -> bool:
         """3b. Append the signed record to the chain, unless a minority has decided it and this member disagrees."""
