@@ -247,7 +247,7 @@ def _check_deadline(status: NodeStatus, spec: RunSpec) -> None:
             why=f"a deadline is set, and the new plan has {spec.train.steps:,} more steps",
             fix=[
                 "lift it on each node that has asked for it, and repeat the command: gossamer finish --cancel",
-                "or make the change after the end: gossamer train continue",
+                "or make the change after the end: gossamer train continue more.toml",
             ],
         )
 
