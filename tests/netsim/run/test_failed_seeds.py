@@ -95,9 +95,14 @@ def test_seed_passes(scenario, seed, until_s):
 
 
 @pytest.mark.slow
-@pytest.mark.xfail(
-    raises=AssertionError,
-    reason="a member that sleeps until the final merge loses more than five minutes of steps",
+@pytest.mark.xfail(raises=AssertionError, reason="see the known faults in docs/STATUS.md")
+@pytest.mark.parametrize(
+    "seed",
+    [
+        pytest.param(463159, id="a-member-sleeps-until-the-final-merge"),
+        pytest.param(992012, id="a-trainer-dies-just-after-a-restart"),
+        pytest.param(992017, id="a-separate-branch-is-combined-after-an-undo"),
+    ],
 )
-def test_seed_with_a_known_loss_passes():
-    assert run_seed(CHANGING, 463159, emit=lambda line: None).failures == []
+def test_seed_with_a_known_loss_passes(seed):
+    assert run_seed(CHANGING, seed, emit=lambda line: None).failures == []
