@@ -349,7 +349,9 @@ def test_a_home_chats_with_and_without_a_record_of_its_precision(unpack, ask, mo
     monkeypatch.setattr("sys.stdin", io.TextIOWrapper(io.BytesIO()))
     requested, choose = [], chat_models.frozen_base_on
     monkeypatch.setattr(
-        chat_models, "frozen_base_on", lambda *given: requested.append(given[3]) or choose(*given)
+        chat_models,
+        "frozen_base_on",
+        lambda *given, **named: requested.append(given[3]) or choose(*given, **named),
     )
     ask("chat", "Hello", "--max-tokens", "2")
     remember_precision(next(Path("home/runs").glob("*/")), "cpu", "nf4")

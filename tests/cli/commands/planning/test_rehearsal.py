@@ -47,6 +47,8 @@ def test_a_testnet_plans_the_same_job_as_the_real_run(gossamer, starts, job):  #
         assert done.code == ExitCode.OK, done.err
     real = starts[0].spec  # A testnet has a key of its own.
     rehearsed = replace(plan.spec, stewards=real.stewards, founder=real.founder)
+    if rehearsed.one_byte:  # Each founder calibrates a subspace of its own.
+        rehearsed = replace(rehearsed, one_byte=replace(rehearsed.one_byte, base=real.one_byte.base))
     assert [each.spec for each in starts] == [rehearsed, rehearsed]
 
 
