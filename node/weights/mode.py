@@ -500,7 +500,8 @@ class WeightsMode:
         self.driver.start(nursery)
         self.exchanges.start(nursery)
         nursery.start_soon(self.merges.run)
-        nursery.start_soon(self.switch.run)
+        if self._contact.stewardship.has_deciders:
+            nursery.start_soon(self.switch.run)
         nursery.start_soon(self.checkpointer.run)
         nursery.start_soon(self.recorder.run)
         self.best_sharing.start(nursery)
