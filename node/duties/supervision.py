@@ -17,7 +17,6 @@ from gossamer.node.trainer.launcher import Launcher
 from gossamer.training.inner.checks.card_watch import WrongGradients, WrongPath
 from gossamer.training.inner.dropped_steps import NonFiniteGradients
 
-POLL_S = 1.0
 RESTARTS_MAX, HEALTHY_S = 3, 600.0
 """The node stops after this many restarts in a row, unless the trainer has run for ``HEALTHY_S`` in between."""
 AWAITS_UNDO = (
@@ -67,10 +66,13 @@ async def keep_trainer_running(mode: Supervised, launcher: Launcher, load: Load)
         if isinstance(failure, NonFiniteGradients):
             if not (last_undoable(spec := mode.trainer.spec) or spec.is_undoing):
                 raise failure
-            mode.trainer_problem = f"{AWAITS_UNDO}. Otherwise: {failure.fix}"
-            log.warning("problem", text=mode.trainer_problem, why=failure.why)
-            await _wait_for_undo(mode)
-            restarts = restarts if mode.trainer.spec is spec else 1
+            if not spec.is_undoing:  # Under an undo, the trainer has only got the ruined weights too early.
+                mode.trainer_problem = f"{AWAITS_UNDO}. Otherwise: {failure.fix}"
+                log.warning("problem", text=mode.trainer_problem, why=failure.why)
+                await _wait_for_another_plan(mode)
+                restarts, mode.trainer_problem = 1, ""
+            if mode.trainer.is_released:
+                continue
         if restarts > RESTARTS_MAX:
             raise failure
         start = "the last merge" if isinstance(failure, WrongPath) else "its checkpoint"
@@ -88,19 +90,12 @@ async def keep_trainer_running(mode: Supervised, launcher: Launcher, load: Load)
             failure = await launcher.wait_ended()
 
 
-async def _wait_for_undo(mode: Supervised) -> None:
-    """A node that has exited could neither undo the change nor follow that. The plan arrives before the weights."""
-    node, ruinous = mode.node, mode.trainer.spec
-    node.awaits_undo = True
-    while (mode.trainer.spec is ruinous and not ruinous.is_undoing) or _is_rollback_pending(node):
-        with trio.move_on_after(POLL_S):
-            await node.changed.wait()
-    node.awaits_undo = False
-
-
-def _is_rollback_pending(node: Node[Mode]) -> bool:
-    chain, decided = node.mode.merge_chain(), node.contact.stewardship.known.rollback
-    return bool(decided and chain is not None and decided.decision not in chain.current_round.decisions)
+async def _wait_for_another_plan(mode: Supervised) -> None:
+    """A node that has exited could neither undo the change nor follow that."""
+    ruinous, mode.node.awaits_undo = mode.trainer.spec, True
+    while mode.trainer.spec is ruinous:
+        await mode.node.changed.wait()
+    mode.node.awaits_undo = False
 
 
 async def _resume_after_pause(mode: Supervised, launcher: Launcher, load: Load) -> None:
