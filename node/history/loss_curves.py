@@ -49,7 +49,9 @@ def losses_in(status: NodeStatus) -> Iterator[tuple[str, int, float]]:
     """
     reports = [] if status.pause else [(status.peer, status.step, status.loss)]
     reports += [
-        (each.peer, each.step, each.loss) for each in status.peers if each.state == "alive" and not each.phase
+        (each.peer, each.step, each.loss)
+        for each in status.peers
+        if each.state == "alive" and each.phase != "paused"
     ]
     for peer, own_step, loss in reports:
         # A run that was cut short jumps to its last step.

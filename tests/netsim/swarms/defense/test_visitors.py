@@ -219,7 +219,10 @@ def test_majority_cannot_carry_out_a_rollback_that_was_withdrawn():
             ignore_stewards(node)
             node.contact.stewardship.known = node.contact.stewardship.known.including(withdrawn)
             node.changed.notify()
+        honest = {founder.contact.local, volunteer.contact.local}
+        cut = world.network.split(lambda peer: peer in honest)  # Their next record would have the withdrawal.
         await until(lambda: all(map(rollbacks, visitors)), 30)
+        world.network.heal([cut])
         await stays(lambda: not (rollbacks(founder) or rollbacks(volunteer)), 30)
         await merges([founder, volunteer], 3)
         assert not rollbacks(founder)
