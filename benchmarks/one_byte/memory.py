@@ -60,7 +60,9 @@ def _peak_during(work: Callable[[], object]) -> int:
 
 @torch.inference_mode()
 def inference(folder: Path) -> int:
-    model = transformers.AutoModelForCausalLM.from_pretrained(folder / "base", dtype=torch.float32)
+    model = transformers.AutoModelForCausalLM.from_pretrained(
+        folder / "base", dtype=torch.float32, use_kernels=False
+    )
     tokens = torch.zeros(1, TOKENS, dtype=torch.int64)
     return _peak_during(lambda: model(tokens, logits_to_keep=1))
 
