@@ -17,6 +17,7 @@ from gossamer.netsim.checkers.conservation import Conservation
 from gossamer.netsim.checkers.lost_work import has_bad_disk
 from gossamer.netsim.world.marks import MarkRegistry, Places, Steps
 from gossamer.netsim.world.trainer import trainer_of
+from gossamer.node.rules.plans import own_changes
 from gossamer.node.weights.merging.host import Adoption
 from gossamer.node.weights.mode import WeightsNode
 
@@ -189,7 +190,8 @@ class Marks(BaseChecker):
         visible = self._registry.visible_in(adoption.global_weights)
         self._visible[adoption.record_hash] = visible
         rollback = decisions_in(record, node.mode.rules).rollback
-        is_undo = rollback and node.spec.plan and not rollback.choice.repairs
+        has_undone = any(each.undoes for each in own_changes(node.spec))
+        is_undo = rollback and has_undone and not rollback.choice.repairs
         if rollback and is_undo and self._undos.get(machine.number) != rollback.decision:
             self._undos[machine.number] = rollback.decision
             self._undone |= (
